@@ -1,18 +1,22 @@
-"""The sidecar of a peer: it follows the log, sends deltas, and reduces and checks updates.
+"""The sidecar: the process that connects a peer to the other participants of a run.
 
-`agent.Agent` builds the parts and runs their tasks:
+The sidecar applies the updates in the run's log to its weights and sends its trainer's weight
+changes (deltas). On trusted peers, it also merges deltas into updates, which the host validates.
 
-| part | modules |
+`agent.Agent` builds the components and runs their tasks:
+
+| component | modules |
 |---|---|
-| the stream to the service | `session`, `view`, `heartbeat`, `departure` |
-| transfers in both directions | `links`, `request_handler` |
-| weights that follow the log | `replica`, `backlog`, `fetcher`, `weight_table`, `apply`, ... |
-| the log from other peers | `log_gossip`, `neighbours`, `directory` |
-| this peer's deltas | `sender`, `delta_encoder`, `delta_tracker`, `delta_pusher` |
-| reducing, and the host's check | `reducer`, `inboxes`, `merge`, `update_checker` |
+| the stream to the averaging service | `session`, `view`, `heartbeat`, `departure` |
+| uploads and downloads | `links`, `request_handler` |
+| applying the log to the weights | `replica`, `backlog`, `fetcher`, `weight_table`, `apply`, ... |
+| fetching the log from other peers | `log_gossip`, `neighbours`, `directory` |
+| sending this peer's deltas | `sender`, `delta_encoder`, `delta_tracker`, `delta_pusher` |
+| merging deltas and validating updates | `reducer`, `inboxes`, `merge`, `update_checker` |
 
-The thread of the event loop owns all state. Blocking work runs in a worker thread, as a job that
-gets values and returns values, which the event loop then applies. Besides the disk and the memory
-that is shared with the trainer, a job may change only what was lent to it alone. Tensors are lent
-under `WeightTable.lock`. The simulator checks that no job can reach the state of the event loop.
+The event loop's thread owns all state. Blocking work runs in a worker thread, as a job that
+receives its inputs as arguments and returns results for the event loop to apply. A job may modify
+only the disk, the memory shared with the trainer, and objects to which it has exclusive access. For
+tensors, `WeightTable.lock` provides that access. The simulator checks that no job can reach the
+event loop's state.
 """

@@ -1,8 +1,10 @@
-"""One peer of a run: it builds the parts, runs their tasks and dispatches the service's messages.
+"""The main object of a peer, which builds its components and runs their tasks.
 
-No message is an order. The service sends its state after each change and each reconnect, and every
-task acts on the difference between that state and its own. So whatever was lost or interrupted is
-simply done next.
+It also dispatches the messages from the averaging service, which coordinates the run.
+
+These messages describe state and are not commands. The service sends its state after each change
+and each reconnect, and every task reconciles its local state with it. Lost messages and interrupted
+work therefore need no special recovery.
 """
 
 from __future__ import annotations
@@ -61,34 +63,36 @@ BackgroundTask = Coroutine[Any, Any, None]
 
 
 class _Left(Exception):
-    """Ends the tasks of a peer that leaves."""
+    """Raised to cancel the background tasks when the peer leaves."""
 
 
 class Agent:
-    """One peer. `run` takes part in the run, and `leave` ends that.
+    """A peer of a run. `run` participates until the run ends or `leave` is called.
 
     Args:
-        manifest: The run's rules.
+        manifest: The run's manifest.
         layout: The model's fragments.
-        hello: Describes this peer. Its position in the log is added for each stream.
+        hello: The handshake message that describes this peer. The current log position is added on
+            each connect.
         ports: The network, the disk and the worker.
-        trainer: The training loop. None for a storage peer.
-        trust: Verifies the log. The agent adds the revocations that it learns of.
-        credentials: Returns the credentials that this peer shows to others.
-        max_upload_bytes_per_s: Limits all uploads together; 0 for no limit.
-        is_host: This is the storage peer beside a service.
-        was_admitted: An earlier process of this peer took part in the run.
-        routes: Knows by which way this peer's traffic goes.
+        trainer: The proxy for the training process. None for a storage peer.
+        trust: Verifies the log. The agent adds new revocations to it.
+        credentials: Returns the credentials that this peer presents to other peers.
+        max_upload_bytes_per_s: The limit on the total upload bandwidth; 0 for no limit.
+        is_host: Whether this is the host's storage peer, which runs alongside the service.
+        was_admitted: Whether an earlier process of this peer took part in the run.
+        routes: Tracks whether this peer's traffic is direct, relayed or sent through the host.
 
     Attributes:
-        view: The log, and what the service last said.
+        view: The local copy of the log, and the latest state received from the service.
         session: The stream to the service.
-        links: The transfers to and from other parties.
-        replica: The weights, which follow the log.
-        trainer_sync: The replica's side of the trainer. None for a storage peer.
+        links: Uploads to and downloads from the host and other peers.
+        replica: The local copy of the run's weights.
+        trainer_sync: Passes weight changes from the replica to the trainer. None for a storage
+            peer.
         sender: Sends this peer's deltas. None for a storage peer.
-        handler: Answers requests.
-        leave_reason: Why this peer leaves. Empty while it stays.
+        handler: Handles incoming requests.
+        leave_reason: The reason for leaving the run. Empty until `leave` is called.
     """
 
     def __init__(
@@ -189,12 +193,12 @@ class Agent:
 
     @property
     def is_trial(self) -> bool:
-        """Whether its trainer only tries some steps, which count for nothing."""
+        """Whether the trainer is doing a trial, whose steps are never merged into the run."""
         return self.sender is not None and self.sender.activity == "trial"
 
     @property
     def name(self) -> str:
-        """The name that the run gave this peer. Until that is known, the one it asked for."""
+        """The name that the run assigned to this peer, or the requested name until then."""
         return self.view.peer(self.hello.peer).name or self.hello.name
 
     async def serve(self, check: CheckCaller, caller: PeerId, stream: PeerStream) -> None:
@@ -209,16 +213,16 @@ class Agent:
 
         await self._stream_server.serve(check_once_informed, caller, stream)
 
-    # ------------------------------------------------------------ from start to stop
+    # ------------------------------------------------------------ lifecycle
 
     async def run(self) -> str:
-        """Takes part until the run is over or `leave` is called, and returns the reason.
+        """Participates until the run is over or `leave` is called, and returns the reason.
 
         Raises:
             Revoked: The organiser revoked this peer.
-            RunOver: The run ended before this peer came.
-            TrainingError: Its steps are not finite, unlike those of other peers.
-            DecentraError: Something else keeps out a peer that the run has never let in.
+            RunOver: The run ended before this peer joined.
+            TrainingError: This peer's steps produce non-finite values, while other peers' do not.
+            DecentraError: The peer has never been admitted, and cannot join for another reason.
         """
         reporting = asyncio.create_task(self._progress.run())
         try:
@@ -231,13 +235,13 @@ class Agent:
         return await self._take_part()
 
     async def rejoin(self) -> str:
-        """Like `run`, for a storage peer that left at the end of a run which is now resumed."""
+        """Rejoins a finished run that has been resumed. Like `run`, but only for storage peers."""
         assert self.sender is None, "a trainer's loop has ended with the run"
         self.leave_reason = ""
         self._is_leaving.clear()
         self.view.swarm = replace(self.view.swarm, is_stopping=False, is_over=False)
         for peer in self.view.peers:
-            self.inboxes.forget_peer(peer)  # a delta that came too late may still wait for a round
+            self.inboxes.forget_peer(peer)  # drop deltas that arrived after the last round
         return await self._take_part()
 
     async def _take_part(self) -> str:
@@ -260,11 +264,11 @@ class Agent:
         return self.leave_reason
 
     def leave(self, reason: str, *, is_crash: bool = False) -> None:
-        """Says goodbye to the service and makes `run` return.
+        """Notifies the service that this peer is leaving, and makes `run` return.
 
         Args:
-            reason: Is shown to the user and the other peers.
-            is_crash: The trainer died and may be restarted, see `Goodbye`.
+            reason: The reason that is shown to the user and to the other peers.
+            is_crash: Whether the trainer crashed and may be restarted. See `Goodbye`.
         """
         if self.leave_reason:
             return
@@ -276,7 +280,7 @@ class Agent:
         self._is_leaving.set()
 
     def _background_tasks(self, group: asyncio.TaskGroup) -> list[BackgroundTask]:
-        """Returns the peer's tasks. Those that start transfers start them in `group`."""
+        """Returns the peer's background coroutines. They start their transfers in `group`."""
         events = self.ports.events
         follow = self._disk_watch.watching(partial(self._follow_log, group))
         reduce = self._disk_watch.watching(self._reducer.step)
@@ -302,24 +306,28 @@ class Agent:
         return tasks
 
     async def _follow_log(self, fetches: asyncio.TaskGroup) -> bool:
-        """Makes one step of the replica, and passes on what follows from it."""
+        """Runs one replica step, then updates the trainer and the service accordingly.
+
+        Returns whether any change to the weights was ready to apply.
+        """
         is_listed = bool(self.view.peer(self.hello.peer).name)
         is_ready = is_listed or (self.session.has_failed and not self.session.is_open)
         if self.sender is not None and not (is_ready and self.view.state.number):
-            return False  # a trainer must know its experts first, and they come next
+            return False  # wait for the expert assignment, which the service sends next
         had_weights = self.replica.has_weights
         if self.sender is not None:
-            self.sender.pace_trainer()  # it needs its limit before its first step
+            self.sender.pace_trainer()  # the step limit must be set before the first step
         has_progressed = await self.replica.step(fetches)
         if self.sender is not None:
             self.sender.pace_trainer()
-            self.sender.wakeup.set()  # the trainer may have got its first weights, or other experts
+            self.sender.wakeup.set()  # the trainer may have received weights or new experts
             if self.sender.guard.error:
                 self.leave("its steps are not finite")
 
         swarm = self.view.swarm
         is_end_near = swarm.is_stopping or self.view.state.progress == 1
-        is_awaited = is_end_near and self.view.is_host  # the end waits for its position
+        # The run ends only after the host has caught up.
+        is_awaited = is_end_near and self.view.is_host
         if self.replica.has_weights != had_weights or (has_progressed and is_awaited):
             self.heartbeats.send()
         if not has_progressed and swarm.is_over and self.replica.is_up_to_date:
@@ -381,7 +389,7 @@ class Agent:
         is_same_term = continuation.entries[-1].position.term == view.state.term
         can_ask_host = is_same_term and not self.session.is_host_silent and not view.is_host
         if continuation.is_jump and can_ask_host:
-            return  # after a jump it would fetch all weights, and the host may have what it missed
+            return  # skipping entries forces a full download; the host may still have them
         terms = (view.state.term, view.later_term)
         if not view.lacks_revocations(continuation):
             self._follow(continuation)
@@ -390,7 +398,7 @@ class Agent:
             self.session.reconnect()
 
     def _follow(self, continuation: Continuation) -> None:
-        """Takes new entries of the log. It makes no difference who has sent them."""
+        """Applies new log entries, whether they came from the service or from another peer."""
         state = self.view.state
         stage = state.stage
         self.replica.follow(continuation)
@@ -412,7 +420,7 @@ class Agent:
             self._announce_bounds()
 
     def _end_revoked(self, revoked: set[str]) -> None:
-        """Ends what newly revoked parties have open at this peer, and frees their deltas."""
+        """Closes the streams of newly revoked peers, and drops their pending deltas."""
         subjects = revoked - self._ended_subjects
         self._ended_subjects |= subjects
         self._trust.revoked |= subjects
@@ -441,13 +449,13 @@ class Agent:
             self._announce_shares()
         has_stopped_training = self.sender is not None and self.sender.has_ended_loop
         if has_stopped_training and message.resumed != self.view.swarm.resumed:
-            self.leave("the run has ended and was resumed; join again to train on")
+            self.leave("the run has ended and was resumed; join again to continue training")
         self._announce_wait(message.clock)
         for peer in message.gone:
             self.inboxes.forget_peer(peer)
 
     def _announce_wait(self, clock: ClockView) -> None:
-        """Names those that hold up the run, once for each round and whenever they change."""
+        """Reports which peers the run is waiting for, once per round and whenever they change."""
         has_delivered = self.name in clock.delivered
         wait = (self.view.state.num_rounds, clock.awaited, has_delivered)
         is_waiting = self.sender is not None and self.name not in clock.awaited
@@ -457,7 +465,7 @@ class Agent:
             state = self.view.state
             votes = bool(results.losses_in(state.scores.get(self.name, {})))
             if has_delivered and state.open_round == state.last_round and votes:
-                reason += ". Stay if you can: the run chooses its result with your last score"
+                reason += ". Stay if you can: your last validation loss helps select the result"
             elif has_delivered:
                 reason += ". The host has stored your part of this round"
             self.ports.events.emit("waiting", reason=reason)
@@ -467,6 +475,6 @@ class Agent:
             if peer.peer == self.hello.peer and peer.name != self.hello.name:
                 reason = (
                     f"the run knows this peer as {peer.name}: "
-                    "a name is given once, and to one peer only"
+                    "names are unique and cannot be changed"
                 )
                 self.ports.events.emit("renamed", reason=reason)

@@ -1,4 +1,4 @@
-"""A peer's process, with the real network and disk: a trainer's sidecar, or a storage peer."""
+"""Runs a peer with real network and disk I/O, as a trainer's sidecar or as a storage peer."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ if TYPE_CHECKING:
     from decentra.gossip.network import GossipNetwork
     from decentra.gossip.p2p.daemon import Stream
 
-# When a job restarts, the sidecar of its dead rank may still be leaving.
+# When a job restarts, the sidecar of its terminated rank may still be shutting down.
 PREDECESSOR_EXIT_S = 3 * timing.CALL_S
 FOLDER_IN_USE = (
-    "a peer of this name takes part from this machine already; "
+    "a peer with this name is already running on this machine; "
     "give this one another --name or --dir"
 )
 
@@ -74,19 +74,20 @@ async def run_peer(
     *,
     saves_model: bool = False,
 ) -> dict[str, Any]:
-    """Takes part in a run until it is over, the trainer is done, or a stop is requested.
+    """Participates in a run until it is over, the trainer is done, or a stop is requested.
 
     Args:
-        invite: Leads to the run.
+        invite: The invite to the run.
         config: This peer's settings.
-        stop: Is set by Ctrl-C, and when the trainer is gone.
-        inherited: The descriptors of the trainer's socket and of the shared memory. Empty for a
-            storage peer.
-        retry_for_s: How long to keep trying to reach the run at the start.
-        saves_model: The caller writes the final model, so even large weights must stay on disk.
+        stop: The stop request, which is set on Ctrl-C or when the trainer exits.
+        inherited: The file descriptors of the trainer's socket and of the shared memory. Empty for
+            a storage peer.
+        retry_for_s: How long to retry the initial connection to the run.
+        saves_model: Whether the caller saves the final model. If so, even large weights are kept on
+            disk.
 
     Returns:
-        What this peer contributed, as `decentra join --json` prints it.
+        A summary of this peer's contribution, as printed by `decentra join --json`.
     """
     async with AsyncExitStack() as stack:
         trainer = None
@@ -106,7 +107,7 @@ async def run_peer(
         joining = open_access(stack, invite, config, root, events, retry_for_s)
         access = await run_while(lambda: trainer is None or not stop.event.is_set(), joining)
         if access is None:
-            raise TrainingError(f"this peer ended before it was admitted ({stop.reason})")
+            raise TrainingError(f"this peer stopped before it was admitted ({stop.reason})")
         events.emit("state-dir", reason=f"has its state directory in {root}")
         if trainer is not None:
             with naming_differences(access.manifest.libraries):
@@ -129,7 +130,7 @@ async def run_peer(
         if agent.trainer_sync is not None:
             await _stop_trainer(agent, agent.trainer_sync.trainer, result)
         is_large = state_dir.has_large_weights(access.manifest)
-        if is_large and not saves_model and agent.view.swarm.is_over:  # the host has them
+        if is_large and not saves_model and agent.view.swarm.is_over:  # the host keeps a copy
             state_dir.delete_weights(root)
     events.emit("leaving", reason=reason)
     return result
@@ -144,26 +145,27 @@ async def open_peer(
     trainer: TrainerProxy | None = None,
     host_blobs: BlobStore | None = None,
 ) -> Agent:
-    """Builds an agent, which already serves other peers. The caller runs it.
+    """Builds an agent and starts serving other peers. The caller must call `Agent.run`.
 
     Args:
-        stack: Closes the network, the worker and the background tasks.
+        stack: The exit stack that closes the network, the worker and the background tasks.
         access: The run, and this peer's admission to it.
         config: This peer's settings.
-        root: This peer's folder.
-        events: Receives what the user should know.
-        trainer: The training loop. None for a storage peer.
-        host_blobs: The files of the host, if this is its storage peer.
+        root: This peer's state directory.
+        events: Receives log events and messages for the user.
+        trainer: The proxy for the training process. None for a storage peer.
+        host_blobs: The host's blob store, if this is the host's storage peer.
 
     Raises:
-        ConfigError: This is a storage peer, and p2p does not run on this machine.
+        ConfigError: This is a storage peer, and p2p is unavailable on this machine.
     """
     is_host = host_blobs is not None
     gossip = await _open_gossip(stack, access, config, root, events)
     worker = Worker(is_large=access.layout.is_large)
     stack.callback(worker.close)
     num_threads = min(count_cores(), max_host_threads(access.manifest)) if is_host else 1
-    # Whole fragments keep cores busier than parts of one product, so they get theirs first.
+    # Processing fragments in parallel uses the cores better than torch's intra-op parallelism, so
+    # torch gets only the remaining threads.
     torch.set_num_threads(max(1, torch.get_num_threads() // num_threads))
     routes = RouteWatch(partial(_connections, gossip))
     ports = Ports(
@@ -229,7 +231,7 @@ async def _connections(gossip: GossipNetwork | None) -> dict[PeerId, Route]:
 def _use_directory(
     stack: AsyncExitStack, agent: Agent, gossip: GossipNetwork, invite: Invite
 ) -> None:
-    from decentra.peer.network import directory  # it needs hivemind
+    from decentra.peer.network import directory  # imported lazily: requires hivemind
 
     events = agent.ports.events
     run_optional_task(stack, directory.publish_own_record(agent, gossip.node, invite), events)
@@ -239,7 +241,7 @@ def _use_directory(
 async def _open_gossip(
     stack: AsyncExitStack, access: RunAccess, config: PeerConfig, root: Path, events: EventSink
 ) -> GossipNetwork | None:
-    """Starts p2p, or returns None if this peer is to talk to the host alone."""
+    """Starts p2p networking, or returns None if this peer communicates only with the host."""
     if config.through_host:
         return None
     try:
@@ -249,9 +251,9 @@ async def _open_gossip(
     except (ImportError, Unreachable) as error:
         if config.role == "storage":
             raise ConfigError(
-                f"a storage peer serves others over p2p, which does not run here ({error})"
+                f"a storage peer requires p2p, which is unavailable on this machine ({error})"
             ) from None
-        reason = f"p2p does not run on this machine ({error}); this peer talks to the host alone"
+        reason = f"p2p is unavailable on this machine ({error}); connecting only to the host"
         events.emit("through-host", reason=reason)
         return None
     if access.invite.relays:
@@ -285,7 +287,7 @@ def _hello_for(
 
 
 async def _serve_evaluations(trainer_sync: TrainerSync) -> None:
-    """Shows the committed weights to the trainer whenever it wants to evaluate them."""
+    """Provides the committed weights whenever the trainer requests them for evaluation."""
     is_requested = trainer_sync.trainer.evaluation_wanted
     while True:
         await is_requested.wait()
@@ -294,7 +296,7 @@ async def _serve_evaluations(trainer_sync: TrainerSync) -> None:
 
 
 async def _save_share_size(agent: Agent, root: Path) -> None:
-    """Keeps the size of the peer's share on disk, so that its next start plans for it."""
+    """Saves the number of assigned experts, so that the next start can plan memory for them."""
     num_saved = 0
     while True:
         changed = agent.session.changed.next()
@@ -304,7 +306,7 @@ async def _save_share_size(agent: Agent, root: Path) -> None:
             try:
                 await agent.ports.compute(save_share_size, root, num_experts)
             except OSError as error:
-                report_failure(agent.ports.events, "saving the size of its share", error)
+                report_failure(agent.ports.events, "saving the number of its experts", error)
         await changed.wait()
 
 
@@ -335,7 +337,7 @@ def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> di
 
 
 async def _stop_trainer(agent: Agent, trainer: TrainerProxy, result: dict[str, Any]) -> None:
-    """Ends the trainer. Its model gets the run's weights, if this peer has the last ones."""
+    """Stops the trainer, and loads the run's final weights into its model if available."""
     has_sent_all = agent.sender is not None and agent.sender.has_sent_all
     has_final_weights = agent.view.swarm.is_over and agent.replica.is_up_to_date
     last_weights = None

@@ -1,4 +1,4 @@
-"""Tells the user when this peer's disk is full, and when it has room again."""
+"""Notifies the user when this peer's disk is full, and when space is available again."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from decentra.peer.tasks import Signal, loop_time
 from decentra.protocol import timing
 from decentra.storage.files import Folder
 
-# A small file may fit where an update does not, so the steps must have stopped failing too.
+# The small probe file may fit although an update does not. The disk therefore counts as full until
+# no step has failed for this long.
 QUIET_S = timing.SAVE_S
 PROBE_FILE = "disk-probe"
 PROBE_BYTES = 64 << 10
@@ -20,10 +21,11 @@ Step = Callable[[], Awaitable[bool]]
 
 
 class DiskWatch:
-    """Learns from the peer's failed steps that the disk is full.
+    """Detects a full disk from the errors of the peer's background tasks.
 
     Attributes:
-        is_full: A step has failed for lack of space, and no room has been found since.
+        is_full: Whether a step has failed for lack of space, and no free space has been found
+            since.
     """
 
     def __init__(self, ports: Ports) -> None:
@@ -33,7 +35,7 @@ class DiskWatch:
         self._became_full = Signal()
 
     def watching(self, step: Step) -> Step:
-        """Returns a step for `run_steps` that reports a full disk here, and then tries again."""
+        """Wraps a step for `run_steps`, so that it reports a full disk and is then retried."""
 
         async def watched_step() -> bool:
             try:
@@ -55,12 +57,12 @@ class DiskWatch:
         self._became_full.set()
         reason = (
             f"the disk of {self._ports.disk.root} is full: this peer cannot store the run's "
-            "updates, and its work waits. Free some space; it then continues by itself"
+            "updates, so its work is on hold. Free some space; it then resumes automatically"
         )
         self._ports.events.emit("disk-state", reason=reason)
 
     async def run(self) -> None:
-        """Looks for room whenever the disk is full, until the task is cancelled."""
+        """Polls for free space while the disk is full, until the task is cancelled."""
         while True:
             if not self.is_full:
                 await self._became_full.next().wait()

@@ -15,29 +15,30 @@ from decentra.runtime.logs import LogEvents
 
 
 async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> dict[str, Any]:
-    """Saves the model that the host names, or else the peer's own newest weights.
+    """Saves the final model chosen by the host, falling back to the peer's latest weights.
 
-    Large snapshots and updates are deleted afterwards, unless the host is away and may lack them.
+    Large checkpoints and updates are deleted afterwards. They are kept if pulling from the host
+    fails, because the host may not have them.
 
     Args:
-        invite: Leads to the run.
+        invite: The invite to the run.
         manifest: The run's manifest.
         root: The peer's state directory.
 
     Returns:
-        The summary of `export.pull`.
+        The summary returned by `export.pull`.
 
     Raises:
-        DecentraError: The model cannot be written, for example because the disk is too small or
-            the user has changed an earlier one. The peer's weights stay then.
+        DecentraError: The model cannot be written, for example because the disk is full or the user
+            has modified a previously saved model. The peer's weights are kept in that case.
     """
-    # The name is the run's, because a state directory may serve another run next.
+    # The name includes the run id, because the state directory may be reused for another run.
     target = root / f"model-{invite.run_id[:8]}"
     with locked_dir(root):
         try:
             summary = await export.pull(invite, target, own_folder=root)
         except (Unreachable, Refused, IntegrityError) as error:
-            reason = f"cannot pull from the host, so this peer takes its own weights ({error})"
+            reason = f"cannot pull from the host, so this peer uses its local weights ({error})"
             LogEvents(run=invite.run_id[:8]).emit("reading-folder", reason=reason)
             return await export.pull(root, target)
         if state_dir.has_large_weights(manifest):

@@ -1,4 +1,4 @@
-"""The figures that a trainer gets from `Swarm.metrics`."""
+"""Collects the run metrics that a training script reads from `Swarm.metrics`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from decentra.protocol.messages import Role
 
 
 async def report_metrics(agent: Agent, send: Callable[[dict[str, float]], None]) -> None:
-    """Sends the metrics after each round, and every second in between, while the host answers."""
+    """Sends the metrics after each round and once per second, while connected to the host."""
     replica = agent.replica
     while True:
         num_rounds = replica.weights.num_rounds()
@@ -26,10 +26,10 @@ async def report_metrics(agent: Agent, send: Callable[[dict[str, float]], None])
 
 
 def collect_metrics(agent: Agent) -> dict[str, float]:
-    """Returns the run as this peer sees it.
+    """Returns the run's metrics from this peer's point of view.
 
-    `rounds` is the round of its weights, which tells the trainer when there are new ones to
-    evaluate. `loss` is missing until a trainer has reported one.
+    `rounds` is the round of this peer's weights. The trainer uses it to detect new weights to
+    evaluate. `loss` is absent until a trainer has reported a loss.
     """
     view = agent.view
     trainers = [peer for peer in view.peers.values() if peer.is_live and peer.role is Role.TRAINER]

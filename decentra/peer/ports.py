@@ -41,7 +41,7 @@ class ServiceStream(Protocol):
         ...
 
     async def close(self) -> None:
-        """Ends the stream."""
+        """Closes the stream."""
         ...
 
 
@@ -61,19 +61,20 @@ class AveragingService(Protocol):
 
 @dataclass(frozen=True)
 class Ports:
-    """The outside of a peer.
+    """The external dependencies of a peer: network, storage, worker thread and event sink.
 
     Attributes:
         service: The connection to the averaging service.
-        network: Opens streams to other peers. None if p2p does not run here.
+        network: Opens streams to other peers. None if p2p is unavailable on this machine.
         blobs: Holds checkpoints and updates, named by their digests.
-        slices: Holds the packets of slices at the host of a sync run. They are never served.
+        slices: Holds the deltas that the host of a synchronous run has received for the open round.
+            They are never served to other peers.
         disk: Holds the small files of the peer's state.
-        rescued: Holds copies of the weights that a restored host has lost.
-        compute: The worker thread.
-        events: Receives what the user should know.
-        cpu_s: Returns the CPU time of the event loop's thread, by which callers are paced.
-        num_threads: The number of fragments on which a job of `compute` may work at once.
+        rescued: Holds copies of weights that the host lost when it was restored from a backup.
+        compute: Runs blocking jobs in the worker thread.
+        events: Receives log events and messages for the user.
+        cpu_s: Returns the CPU time of the event loop's thread, which is used to rate-limit callers.
+        num_threads: The number of fragments that a `compute` job may process in parallel.
     """
 
     service: AveragingService

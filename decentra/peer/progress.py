@@ -1,4 +1,4 @@
-"""Tells people what a peer works on, if that takes long. No decision depends on it."""
+"""Reports the progress of a peer's long operations to the user. It is used for display only."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decentra.runtime.system import EventSink
 
 @dataclass(frozen=True)
 class FragmentProgress:
-    """Something that a peer does fragment by fragment, such as "loading its weights"."""
+    """The progress of an operation that works fragment by fragment, such as loading weights."""
 
     name: str
     num_done: int
@@ -24,12 +24,13 @@ class FragmentProgress:
 
 @dataclass
 class ProgressReporter:
-    """Looks at a peer's work now and then, and reports what it has seen twice in a row.
+    """Polls the peer's current operation, and reports it if it spans two consecutive polls.
 
     Attributes:
-        current_work: Returns what the peer works on.
-        events: Gets a line whenever the progress has changed.
-        description: The newest line, for `status`. Empty if nothing takes long.
+        current_work: Returns the progress of the current operation, or None if there is none.
+        events: Receives an event whenever the progress changes.
+        description: The latest progress message, for `status`. Empty if no long operation is
+            running.
     """
 
     current_work: Callable[[], FragmentProgress | None]
@@ -37,7 +38,7 @@ class ProgressReporter:
     description: str = ""
 
     async def run(self) -> None:
-        """Reports until the task is cancelled."""
+        """Reports progress until the task is cancelled."""
         before = None
         while True:
             work = self.current_work()

@@ -1,4 +1,4 @@
-"""This peer's answers to requests. They are the same over libp2p and, at the host, over gRPC."""
+"""Handles incoming requests, which arrive over libp2p and, at the host, also over gRPC."""
 
 from __future__ import annotations
 
@@ -37,24 +37,28 @@ from decentra.protocol.requests import (
 from decentra.runtime.transport.turn_queue import Turn, TurnQueue
 from decentra.storage.fragment_files import RoundIndex
 
-# Beside one for each holder. A new stream of libp2p needs about ten round trips to reach the speed
-# of its link, so the streams of a peer should do that side by side.
+# Concurrent downloads allowed in addition to one per quota holder. A new libp2p stream needs about
+# ten round trips to reach full bandwidth, so a peer's streams should ramp up in parallel.
 NUM_SPARE_DOWNLOADS = 7
-MAX_GOSSIPED_BYTES = 4 << 20  # of entries, so that a visit is short; the host sends any number
+# Limits the duration of a gossip request; the host sends log entries without a limit.
+MAX_GOSSIPED_BYTES = 4 << 20
 
 
 @dataclass
 class RequestHandler:
-    """Implements `LocalPeer`. Whatever is large is in memory only during a turn of its caller.
+    """Implements `LocalPeer`: serves blobs and the log, and receives deltas and updates.
+
+    Callers take turns through queues. A large payload is held in memory only during its caller's
+    turn.
 
     Attributes:
-        view: Has the log, and says who may send what.
-        replica: Has the blobs.
-        inboxes: Get the deltas.
-        checker: Gets the updates, if this peer is the host.
-        neighbours: Learns of callers that have a later log.
+        view: Provides the log and the permissions of each peer.
+        replica: Provides the blobs.
+        inboxes: Store the received deltas.
+        checker: Validates the received updates, if this peer is the host.
+        neighbours: Is notified of callers that have a newer log.
         traffic: Counts and limits the transfers.
-        describe_self: Returns this peer as `status` is to show it.
+        describe_self: Returns this peer's state for display in `status`.
     """
 
     view: RunView
@@ -74,7 +78,7 @@ class RequestHandler:
     async def answer(
         self, caller: Party, request: PeerRequest, read: ReadPacket, send: SendChunk
     ) -> None:
-        """Answers a request of an admitted party, or raises a `DecentraError`."""
+        """Handles a request from an admitted caller. Raises a `DecentraError` on failure."""
         match request:
             case GetBlob():
                 await self._wait_for_blob(request)
@@ -103,21 +107,21 @@ class RequestHandler:
     # ------------------------------------------------------------ downloads
 
     async def _wait_for_blob(self, request: GetBlob) -> None:
-        """Holds a request for as long as this peer is about to get the blob itself."""
+        """Waits while this peer expects to receive the requested blob itself, up to a timeout."""
         try:
             async with asyncio.timeout(timing.EXPIRY_S):
                 while request.entry and self.view.is_current and self.replica.expects(request):
                     await self.replica.changed.next().wait()
         except TimeoutError:
-            raise Refused(f"{short(self.view.me)} does not have it yet") from None
+            raise Refused(f"{short(self.view.me)} does not have the blob yet") from None
 
     async def _send_blob(self, caller: Party, request: GetBlob, send: SendChunk) -> None:
-        """A blob is sent from a file, so a slow link holds one chunk and delays no other."""
+        """Streams a blob from a file, so a slow caller holds one chunk and blocks no others."""
         async with self._downloads.take(caller) as turn:
-            async with self._openings.take(caller):  # which is work for the one worker thread
+            async with self._openings.take(caller):  # opening uses the single worker thread
                 file = await self.replica.open_blob(request)
             if file is None:
-                raise Refused(f"{short(self.view.me)} does not have it")
+                raise Refused(f"{short(self.view.me)} does not have the blob")
             with file:
                 file.seek(min(request.offset, file.seek(0, os.SEEK_END)))
                 while piece := file.read(CHUNK_BYTES):
@@ -130,7 +134,7 @@ class RequestHandler:
         async with self._reports.take(caller) as turn:
             if request.position > signed_log.position:
                 self.neighbours.add_lead(caller.peer, request.position)
-                raise Refused(f"{short(self.view.me)} has an earlier log")
+                raise Refused(f"{short(self.view.me)} has an older log")
             missed = signed_log.entries_after(request.position)
             is_short = sum(map(len, missed)) <= MAX_GOSSIPED_BYTES
             for signed in missed if is_short else signed_log.tail:
@@ -145,9 +149,12 @@ class RequestHandler:
     # ------------------------------------------------------------ uploads
 
     async def _take_deltas(self, sender: Party, request: PutDeltas, read: ReadPacket) -> None:
-        """Uses each delta as soon as it has arrived. One that cannot count is never in memory."""
+        """Receives deltas and passes each one to the inboxes as soon as it has arrived.
+
+        A delta that the sender is not allowed to send is skipped without being buffered.
+        """
         if sender.is_observer:
-            raise Refused("only trainers that are present in the run send deltas")
+            raise Refused("only trainers that are connected to the run may send deltas")
         self._check_packets(request.deltas)
         refusal = ""
         async with self._uploads.take(sender) as turn:
@@ -163,25 +170,28 @@ class RequestHandler:
             raise Refused(refusal)
 
     def _receive(self, sender: PeerId, header: DeltaHeader, packet: bytes) -> str:
-        """Returns why a delta was not taken, or "". The run may have changed while it arrived."""
+        """Passes a delta to the inboxes, and returns the reason if it is rejected, or "".
+
+        The checks are repeated because the run's state may have changed during the upload.
+        """
         reason = self._why_no_delta(sender, header.fragment)
         if reason or self.inboxes.receive(sender, header, packet, loop_time()):
             return reason
-        return f"by this peer's log, the delta of {header.fragment} does not count"
+        return f"according to this peer's log, the delta of {header.fragment} cannot be merged"
 
     def _why_no_delta(self, sender: PeerId, fragment: FragmentId) -> str:
         state = self.view.state
         if not state.is_trusted(self.view.me):
-            return "this peer is no reducer"
+            return "this peer is not a reducer"
         if not self.view.peer(sender).is_live:
-            return "only trainers that are present in the run send deltas"
+            return "only trainers that are connected to the run may send deltas"
         if not validation.may_train(state, sender, fragment):
-            return f"only the trainers of {fragment} send deltas of it"
+            return f"only the trainers of {fragment} may send deltas for it"
         return ""
 
     async def _take_updates(self, sender: Party, request: PutUpdates, read: ReadPacket) -> None:
         if not self.view.is_host or not self.view.state.is_trusted(sender.peer):
-            raise Refused("only trusted peers send updates, and only to the host")
+            raise Refused("only trusted peers may send updates, and only to the host")
         self._check_packets(request.updates)
         updates = []
         async with self._uploads.take(sender) as turn:
@@ -194,13 +204,13 @@ class RequestHandler:
             raise Refused(f"the host cannot store the updates ({error})") from None
 
     def _check_packets(self, headers: Sequence[DeltaHeader | UpdateReport]) -> None:
-        """Raises RejectedPayload unless all packets that a request announces may be read."""
+        """Raises `RejectedPayload` for a duplicate or unknown fragment, or an oversized packet."""
         if len({header.fragment for header in headers}) < len(headers):
             raise RejectedPayload("malformed", "expected each fragment once")
         manifest = self.view.state.manifest
         for header in headers:
             if header.fragment not in self.view.state.fragment_states:
-                raise RejectedPayload("malformed", f"this peer knows no fragment {header.fragment}")
+                raise RejectedPayload("malformed", f"unknown fragment {header.fragment}")
             layout = self.replica.weights.layout[header.fragment]
             finest = EXACT_CODEC if layout.module in BUFFER_MODULES else FINE_CODEC
             codecs = {manifest.codec_of(layout.module), manifest.codec.updates or finest, finest}

@@ -1,7 +1,9 @@
-"""Keeps the small files of a run at a peer, for `pull` without the host and for a take-over.
+"""Stores copies of a run's small files in a peer's state directory.
 
-A trainer's machine has them already. Only those that the sanitiser has rewritten no longer fit
-their digests, and are fetched again.
+The copies let `pull` work while the host is offline, and let a new host take over the run.
+
+A trainer's machine already has these files in its model cache. Only the files that the sanitiser
+has rewritten must be downloaded again, because they no longer match their digests.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from decentra.storage.files import Folder, blob_path
 
 
 async def keep_run_files(agent: Agent, root: Path) -> None:
-    """Fetches the files that the peer's folder `root` lacks, once the peer has its weights."""
+    """Waits until the peer has its weights, then fetches the files missing from `root`."""
     while not agent.replica.has_weights:  # noqa: ASYNC110 - loading them from disk sets no signal
         await asyncio.sleep(timing.RETRY_S)
     for pause_s in backoff(timing.RETRY_S, timing.EXPIRY_S):

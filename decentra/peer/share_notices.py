@@ -1,4 +1,4 @@
-"""Messages for a trainer's user about its fixed share of the experts. No I/O."""
+"""Builds user messages about a peer's share, the fixed subset of experts it trains. No I/O."""
 
 from __future__ import annotations
 
@@ -9,30 +9,31 @@ from decentra.ids import PeerId, name_experts
 from decentra.protocol import placement
 from decentra.protocol.messages import Hello, Share
 
-MAX_NAMED_OWNERS = 8  # in one sentence
+MAX_NAMED_OWNERS = 8  # per message
 
 
 class ShareNotices:
-    """Turns the run's shares into sentences, each once in the life of a process.
+    """Generates notices about this peer's assigned experts, each at most once per process.
 
-    It compares states, so a peer that was away learns of an overlap when it is back.
+    Notices come from comparing the current assignment with the previous one, so a peer that was
+    offline still reports new overlaps after it reconnects.
     """
 
     def __init__(self, manifest: Manifest, hello: Hello) -> None:
         self._groups = manifest.expert_groups()
         self._hello = hello
         self._all_overlap = manifest.experts_per_peer == manifest.model.num_experts
-        self.experts: tuple[int, ...] = ()  # this peer's share; empty until the service names it
+        self.experts: tuple[int, ...] = ()  # empty until the service assigns this peer's experts
         self._overlaps: dict[PeerId, set[int]] = {}
 
     def update(self, shares: Sequence[Share]) -> list[str]:
-        """Takes the newest shares.
+        """Records the latest expert assignment and returns notices about the changes.
 
         Args:
-            shares: The shares of all owners.
+            shares: The assigned experts of all peers.
 
         Returns:
-            Sentences about what is new for this peer.
+            Messages about changes to this peer's experts and about new overlaps with other peers.
         """
         own = next((share for share in shares if share.peer == self._hello.peer), None)
         if own is None:
@@ -57,8 +58,8 @@ class ShareNotices:
         notice = f"trains {name_experts(self.experts)}"
         if self._has_asked_for_less():
             notice += (
-                ", more than it asked for: a share never shrinks or moves,"
-                " because those experts hold this peer's data"
+                ", more than it asked for: assigned experts are never removed or reassigned,"
+                " because they have been trained on this peer's data"
             )
         return notice
 
@@ -78,5 +79,5 @@ def _describe_overlaps(overlaps: Sequence[str]) -> str:
         named.append(f"experts with {len(overlaps) - MAX_NAMED_OWNERS} more peers")
     return (
         f"shares {' and '.join(named)}. A shared expert learns from all its owners:"
-        " taking one peer's data out also takes out what the others taught it"
+        " removing one peer's contribution to it also removes the others' contributions"
     )

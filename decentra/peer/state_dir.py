@@ -1,4 +1,4 @@
-"""The files in a peer's folder that tie it to one run. Blocking; no network."""
+"""Manages the files that bind a peer's state directory to one run. Blocking; no network."""
 
 from __future__ import annotations
 
@@ -26,20 +26,24 @@ from decentra.storage.replica_state import STATE_FILE
 from decentra.storage.rescued import RESCUED_DIR, RescuedCopies
 
 RUN_FILE = "run"
-MAX_LEFT_WEIGHTS_BYTES = 256 << 20  # the files of a peer take up to four times as much
+MAX_LEFT_WEIGHTS_BYTES = 256 << 20  # a peer's files take up to four times this size
 
 
 def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
-    """Marks a folder as this run's, and deletes the files of another run. The identity stays.
+    """Binds a state directory to a run, and deletes the files of any previous run.
+
+    The peer's identity is kept.
 
     Args:
-        root: The peer's folder.
-        invite: Names the run.
-        is_chosen_by_user: The user named the folder, so it may have served another run before.
+        root: The peer's state directory.
+        invite: The invite that identifies the run.
+        is_chosen_by_user: Whether the user chose the directory. If so, it may previously have been
+            used for another run.
 
     Raises:
-        ConfigError: The invite imitates the run that has this folder. Any observer of a run can
-            write an invite with its id, or with the start of it, which names the default folder.
+        ConfigError: The invite imitates the run that owns this directory. Any observer of a run can
+            forge an invite with the same run id, or with the same id prefix, which determines the
+            default directory.
     """
     folder = Folder(root)
     earlier_run = folder.read(RUN_FILE)
@@ -64,18 +68,21 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
 
 
 def rescued_copies(root: Path) -> RescuedCopies:
-    """Returns the store for copies of a peer's folder, with all files that a take-over reads."""
+    """Returns the store for rescued copies of a state directory.
+
+    Each copy includes all files that a new host needs to take over the run.
+    """
     run_files = (MANIFEST_FILE, RUN_KEY_FILE, LAYOUT_FILE, FILES_DIR)
     return RescuedCopies(root, BLOBS_DIR, (*run_files, CONTACTS_FILE, KNOWN_PEERS_FILE))
 
 
 def has_large_weights(manifest: Manifest) -> bool:
-    """Returns whether a finished run's checkpoints and updates take too much space to stay."""
+    """Returns whether the checkpoints and updates are too large to keep after the run ends."""
     return manifest.model.size.trainable_bytes > MAX_LEFT_WEIGHTS_BYTES
 
 
 def delete_weights(root: Path) -> None:
-    """Deletes a peer's checkpoints and updates, the state that names them, and its optimizer's."""
+    """Deletes a peer's checkpoints, updates, replica state file and optimizer state."""
     shutil.rmtree(root / BLOBS_DIR, ignore_errors=True)
     Folder(root).delete(STATE_FILE)
     Folder(root).delete(OPTIMIZER_FILE)

@@ -1,4 +1,4 @@
-"""How the tasks of a peer sleep, wake up and retry."""
+"""Helpers that let a peer's asyncio tasks wait for changes and retry after failures."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from decentra.errors import DecentraError, describe_error
 from decentra.protocol import timing
 from decentra.runtime.system import EventSink
 
-# Failures of other peers, the network or the disk. They may pass, so the work is tried again.
+# Failures of other peers, the network or the disk. They may be temporary, so the work is retried.
 TRANSIENT_ERRORS = (DecentraError, OSError, TimeoutError)
 
 
 class Signal:
     """Wakes the tasks that wait for a change.
 
-    A part of the peer announces its changes on a signal of its own. A task waits on a signal that
-    is built from those of the parts that it reads.
+    Each component of the peer sets its own signal when its state changes. A task waits on a signal
+    that combines the signals of all components that it depends on.
 
     Args:
-        sources: This signal is also set whenever one of these is set.
+        sources: Other signals. Setting any of them also sets this signal.
     """
 
     def __init__(self, *sources: Signal) -> None:
@@ -34,13 +34,16 @@ class Signal:
             source._listeners.append(self)
 
     def next(self) -> asyncio.Event:
-        """Returns the event of the next change. Call it before reading the state, to miss none."""
+        """Returns an event that is set on the next change.
+
+        Call this before reading the state, so that no change is missed.
+        """
         if self._event is None:
             self._event = asyncio.Event()
         return self._event
 
     def set(self) -> None:
-        """Announces a change."""
+        """Wakes all tasks that wait on this signal or on a signal derived from it."""
         if self._event is not None:
             self._event.set()
             self._event = None
@@ -48,9 +51,10 @@ class Signal:
             listener.set()
 
     def set_at(self, time_s: float) -> None:
-        """Sets the signal at this time of the event loop.
+        """Schedules the signal to be set at event loop time `time_s`.
 
-        Only the earliest time is kept, so a task that wakes up too early must ask again.
+        Only the earliest scheduled time is kept, so a task that wakes up before its own deadline
+        must call this method again.
         """
         if time_s >= self._timer_at:
             return
@@ -72,13 +76,13 @@ async def run_steps(
 ) -> None:
     """Calls `step` whenever there may be work for it, until the task is cancelled.
 
-    A step that fails is simply called again, since the state that asked for the work is unchanged.
+    A step that raises a transient error is retried after a pause.
 
     Args:
-        name: Names the work in the report of a failure.
-        step: Does what can be done now, and returns whether it should be called again at once.
-        wakeup: Announces the changes that can give it more work.
-        events: Receives the failures.
+        name: The name of the operation, used in failure reports.
+        step: Performs the available work, and returns whether to call it again immediately.
+        wakeup: The signal that is set when `step` may have more work.
+        events: Receives the failure reports.
     """
     while True:
         changed = wakeup.next()
@@ -93,7 +97,7 @@ async def run_steps(
 
 
 async def uncancellable(job: Coroutine[Any, Any, None]) -> None:
-    """Runs a job to its end. A cancellation waits for that, so no error of the job is lost."""
+    """Runs a job to completion. Cancellation is deferred, so the job's errors are not lost."""
     task = asyncio.create_task(job)
     try:
         await asyncio.shield(task)
@@ -103,7 +107,7 @@ async def uncancellable(job: Coroutine[Any, Any, None]) -> None:
 
 
 def report_failure(events: EventSink, what: str, error: BaseException | str) -> None:
-    """Tells the user that an operation failed, while the peer goes on."""
+    """Reports a failed operation that does not stop the peer."""
     events.emit("operation-failed", what=what, reason=describe_error(error))
 
 

@@ -1,4 +1,4 @@
-"""The run as one peer sees it: its log, and the service's newest view of the peers. No I/O."""
+"""A peer's view of the run: its copy of the log and the latest list of peers. No I/O."""
 
 from __future__ import annotations
 
@@ -20,20 +20,22 @@ MAX_OTHER_SOURCES = 8
 
 @dataclass
 class RunView:
-    """What a peer knows of its run.
+    """The state of the run as known to one peer.
 
     Attributes:
         me: This peer's id.
-        signed_log: Its copy of the log.
-        is_host: It is the storage peer beside a service, even before that has begun its term.
-        plan: The reducers, and whose turn it is to send deltas.
-        swarm: The service's newest view, without the peers.
-        peers: The peers that the service knows. Empty until it has answered.
-        is_current: The stream to the service is open. Otherwise its view may be outdated.
-        backoff: The peers that have failed this one.
-        holders: The neighbours that lately had all of this peer's log, the latest first.
-        later_term: The term of a later log that this peer may not follow.
-        later_addresses: The service's addresses in that log.
+        signed_log: This peer's copy of the log.
+        is_host: Whether this is the host's storage peer. It is set even before the host's term (its
+            period as the writer of the log) has begun.
+        plan: The reducer of each fragment, and the trainers whose turn it is to send deltas.
+        swarm: The latest `SwarmView` from the service, without its list of peers.
+        peers: The peers known to the service. Empty until the service first responds.
+        is_current: Whether the stream to the service is open. If not, this view may be outdated.
+        backoff: Tracks the peers to avoid because requests to them have failed.
+        holders: The neighbours whose log was recently at least as new as this peer's, most recently
+            contacted first.
+        later_term: The term of a newer log that this peer rejected because it omits a revocation.
+        later_addresses: The service's addresses according to that rejected log.
     """
 
     me: PeerId
@@ -59,9 +61,10 @@ class RunView:
         return self.state.host
 
     def lacks_revocations(self, continuation: Continuation) -> bool:
-        """Returns whether new entries begin with a snapshot that has forgotten a revocation.
+        """Returns whether the new entries begin with a snapshot that omits a known revocation.
 
-        This peer then keeps its log as the proof, and notes where the service is that needs it.
+        In that case, this peer keeps its own log as proof of the revocation. This method records
+        the snapshot's term and service addresses, so that the proof can be sent to that service.
         """
         first = continuation.entries[0].entry
         if not isinstance(first, log.Snapshot) or self.state.revoked <= set(first.revoked):
@@ -74,7 +77,7 @@ class RunView:
         return True
 
     def update(self, message: Plan | SwarmView) -> None:
-        """Takes in a message of the service."""
+        """Updates the view from a message of the service."""
         if isinstance(message, Plan):
             self.plan = message
             self._reducers = dict(message.reducers)
@@ -82,7 +85,8 @@ class RunView:
         for peer in message.peers:
             before = self.peer(peer.peer)
             is_back = peer.is_live and (not before.is_live or before.process != peer.process)
-            if is_back and self.state.is_trusted(peer.peer):  # any other might restart to be asked
+            # An untrusted peer could restart just to reset its backoff.
+            if is_back and self.state.is_trusted(peer.peer):
                 self.backoff.forget(peer.peer)
         if not message.is_incremental:
             self.peers = {}
@@ -92,15 +96,15 @@ class RunView:
         self.swarm = replace(message, peers=(), gone=())
 
     def peer(self, peer_id: PeerId) -> PeerView:
-        """Returns a peer. An unknown one is an absent observer without a name."""
+        """Returns the state of a peer, or an unnamed offline observer if the id is unknown."""
         return self.peers.get(peer_id) or PeerView(peer_id, "", Role.OBSERVER, False)
 
     def trainers(self, fragment: FragmentId, among: Sequence[PeerId] = ()) -> list[PeerId]:
-        """Returns the present peers that have weights and train a fragment.
+        """Returns the online peers that have weights and train the given fragment.
 
         Args:
             fragment: The fragment's id.
-            among: Limits the search to these peers, unless it is empty.
+            among: If not empty, only these peers are considered.
         """
         module = module_of_fragment(fragment)
         candidates = map(self.peer, among) if among else self.peers.values()
@@ -112,43 +116,46 @@ class RunView:
         return trainers
 
     def reducer_of(self, fragment: FragmentId) -> PeerId:
-        """Returns the peer that gets a fragment's deltas."""
+        """Returns the reducer of a fragment, which is the peer that merges its deltas."""
         return self._reducers.get(fragment, self.host)
 
     def fragments_to_reduce(self) -> list[FragmentId]:
-        """Returns the fragments whose reducer this peer is."""
+        """Returns the fragments for which this peer is the reducer."""
         fragments = self.state.fragment_states
         return [fragment for fragment in fragments if self.reducer_of(fragment) == self.me]
 
     # ------------------------------------------------------------ sources of blobs
 
     def avoided_peers(self) -> set[PeerId]:
-        """Returns the peers that have failed this one lately."""
+        """Returns the peers to avoid because requests to them failed recently."""
         return self.backoff.avoided(loop_time())
 
     def reachable_peers(self) -> list[PeerId]:
-        """Returns the present peers with an open port, which serve blobs in the host's place."""
+        """Returns the online peers with an open port, which serve blobs to offload the host."""
         if not self.is_current or self.is_host:
             return []
         present = [peer for peer in self.peers.values() if peer.is_live]
         return [peer.peer for peer in present if peer.has_open_port and peer.peer != self.host]
 
     def other_sources(self) -> list[PeerId]:
-        """Returns whom to ask if the host is away, or is this peer. They may need a relay."""
+        """Returns the fallback download sources, which may be reachable only through a relay.
+
+        They are used when the host is unreachable, or when this peer is the host.
+        """
         if self.is_current and not self.is_host:
             return []
         present = [peer for peer in self.peers.values() if peer.is_live and peer.position]
         named = sorted((peer.peer for peer in present), key=partial(rendezvous, self.me))
         avoided = self.avoided_peers()
-        # A neighbour that has answered since the service went away is worth another try.
+        # Retry neighbours that have responded since the service became unreachable.
         holders = [peer for peer in self.holders if not self.is_current or peer not in avoided]
         others = [peer for peer in named if peer != self.me and peer not in avoided]
         return list(dict.fromkeys(holders + others[:MAX_OTHER_SOURCES]))
 
     def note_visit(self, peer: PeerId, *, has_log: bool) -> None:
-        """Notes whether a neighbour has answered with this peer's log, or a later one."""
+        """Records whether a neighbour's log was at least as new as this peer's."""
         others = [holder for holder in self.holders if holder != peer]
         holders = [peer, *others] if has_log else others
-        # One party can make any number of observers, so they push out no member.
+        # An attacker can create any number of observers, so observers must not evict members.
         holders.sort(key=lambda holder: holder not in self.state.members)
         self.holders = holders[:MAX_OTHER_SOURCES]

@@ -1,6 +1,7 @@
-"""Keeps a peer's counters in its state directory, so that they go on after a restart.
+"""Persists a peer's step, token and byte counters in its state directory across restarts.
 
-They are only for people. A killed peer loses its last seconds, and a damaged file counts as none.
+The counters are used for display only. A killed peer loses the last few seconds of counts, and a
+corrupt file is ignored.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ SAVE_INTERVAL_S = 10.0
 
 
 def keep_work(stack: AsyncExitStack, agent: Agent) -> None:
-    """Gives the agent the counters of its earlier processes, and saves them until `stack` ends."""
+    """Restores the agent's saved counters, and saves them periodically until `stack` closes."""
     with suppress(RejectedPayload, OSError):
         content = agent.ports.disk.read(WORK_FILE) or b""
         saved = serialization.unpack(content, serialization.classes_by_tag(Work))
-        # A trainer that has outlived its sidecar still counts the steps that are saved.
+        # If only the sidecar restarted, the trainer's totals already include the saved steps.
         agent.heartbeats.earlier_work = saved - agent.heartbeats.own_work()
     stack.callback(lambda: _save(agent, agent.heartbeats.counters().work))
     run_optional_task(stack, _save_counters(agent), agent.ports.events)
@@ -42,5 +43,5 @@ async def _save_counters(agent: Agent) -> None:
 def _save(agent: Agent, work: Work) -> None:
     if agent.is_trial:
         return
-    with suppress(OSError):  # a full disk is reported where it holds up the weights
+    with suppress(OSError):  # a full disk is reported when it blocks a weight update
         agent.ports.disk.replace(WORK_FILE, serialization.pack(work))

@@ -300,7 +300,7 @@ def test_the_host_does_not_wait_for_an_entry_that_a_reducer_has_made_up(
         included=(),
         tokens=(1,),
     )
-    with pytest.raises(DecentraError, match="lacks the entry"):
+    with pytest.raises(DecentraError, match="does not have the entry"):
         runner.run(scene.mallory.client.upload(PutUpdates((report,)), chunks_of(b"x")))
 
 

@@ -124,7 +124,7 @@ def test_a_peer_whose_loss_is_nan_goes_on_from_the_runs_weights(tmp_path: Path) 
         broken = cluster.peer("join", invite, "broken")
         broken.module = altered(nan_steps="30-60")
         broken.start()
-        cluster.wait_for("the warning", lambda: "goes on from the run's weights" in broken.err)
+        cluster.wait_for("the warning", lambda: "continues from the run's weights" in broken.err)
         cluster.wait_for_deltas(invite, "healthy", "broken")
         assert cluster.status(invite)["loss"] < 6
         for command in (broken, healthy, host):

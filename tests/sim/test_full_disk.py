@@ -25,7 +25,7 @@ def test_a_full_disk_is_announced_once_and_so_is_its_end() -> None:
         await asyncio.sleep(40)
         (notice,) = notices()
         assert f"the disk of {disk.root} is full" in notice
-        assert "its work waits" in notice
+        assert "its work is on hold" in notice
         assert state_in_run().startswith("disk full")
 
         disk.is_full = False

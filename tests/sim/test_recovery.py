@@ -148,7 +148,7 @@ def test_a_peer_that_comes_after_a_restored_host_went_on_keeps_its_work_and_says
         world.cuts.clear()
         await world.until_all_move(3, 60)
         (notice,) = world.events_of(ANNA, "log-lost")
-        assert "keeps its unmerged work" in notice["reason"]
+        assert "keeps or repeats its unmerged work" in notice["reason"]
         assert not world.rollbacks()
         check_all(world)
 

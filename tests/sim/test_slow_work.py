@@ -150,7 +150,7 @@ async def test_a_finished_trainer_gives_up_on_a_silent_host() -> None:
     world.crash_service()
     world.crash(HOST)
     await world.until(lambda: anna.leave_reason, EXPIRY_S + 30)
-    assert "the host is away" in anna.leave_reason
+    assert "the host is offline" in anna.leave_reason
 
 
 def test_status_names_an_idle_trainer_that_finished_ones_wait_for_and_stop_passes_it() -> None:

@@ -1,1 +1,1 @@
-"""A peer's connections to the host and to other peers. Begin with `session` and `links`."""
+"""A peer's connections to the host and to other peers. Start reading at `session` and `links`."""

@@ -1,7 +1,8 @@
-"""Keeps this peer's record in the DHT, and reads the records of the run's other peers.
+"""Publishes this peer's addresses in the DHT, and looks up those of the run's other peers.
 
-A lookup asks many nodes, so both happen rarely. The service names the peers anyway. The records
-find those that have moved while the host is away, and those that a host has kept quiet about.
+Both operations contact many nodes, so they run infrequently. The service normally provides the list
+of peers. The DHT is a fallback for finding peers whose addresses changed while the host was
+offline, and peers that the host omits from its list.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ PUBLISH_EVERY_S = 0.75 * MAX_TTL_S
 
 
 async def publish_own_record(agent: Agent, node: GossipNode, invite: Invite) -> None:
-    """Publishes before the record expires, and at once if the addresses change."""
+    """Republishes this peer's record before it expires, and whenever its addresses change."""
     published: tuple[str, ...] = ()
     due_at = 0.0
     pauses_s = backoff(timing.GOSSIP_S, PUBLISH_EVERY_S)
@@ -42,9 +43,10 @@ async def publish_own_record(agent: Agent, node: GossipNode, invite: Invite) -> 
 
 
 async def read_records(agent: Agent, node: GossipNode, invite: Invite) -> None:
-    """Looks for peers at the start and then rarely; more often while this peer is alone.
+    """Looks up peers at startup and then infrequently, or more often while disconnected.
 
-    The rare lookups are not thorough, which would cost a crowd more than all its other gossip.
+    While the service is reachable, only the first lookup is exhaustive. In a large run, repeated
+    exhaustive lookups would cost more than all other gossip traffic.
     """
     is_first = True
     due_at = 0.0

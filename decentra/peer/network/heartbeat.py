@@ -1,4 +1,4 @@
-"""Tells the averaging service that this peer is alive, how far it is, and who has failed it."""
+"""Sends heartbeats to the averaging service, with this peer's progress and failed peers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class HeartbeatSender:
     `trainer` and `sender` are None at storage peers, and `routes` on a simulated network.
 
     Attributes:
-        earlier_work: That of the peer's earlier processes.
+        earlier_work: The counters accumulated by earlier processes of this peer.
     """
 
     def __init__(
@@ -79,7 +79,10 @@ class HeartbeatSender:
             self.send()
 
     async def send_evaluations(self) -> None:
-        """Sends each evaluation at once. A fast trainer makes several between two heartbeats."""
+        """Sends a heartbeat immediately after each evaluation.
+
+        A fast trainer may evaluate several times between two regular heartbeats.
+        """
         assert self._trainer is not None
         while True:
             await self._trainer.has_news.wait()
@@ -87,7 +90,7 @@ class HeartbeatSender:
             self.send()
 
     def describe(self, hello: Hello) -> PeerView:
-        """Returns this peer as `status` is to show it while the host is away."""
+        """Returns this peer's state, which `status` displays while the host is offline."""
         named = self._session.view.peer(hello.peer)
         return PeerView(
             peer=hello.peer,
@@ -101,7 +104,7 @@ class HeartbeatSender:
         )
 
     def own_work(self) -> Work:
-        """Returns the work of this process and its trainer."""
+        """Returns the step, token and byte counts of this process and its trainer."""
         totals = TrainerTotals() if self._trainer is None else self._trainer.totals
         traffic = self._traffic
         num_tokens = totals.num_tokens
@@ -110,7 +113,7 @@ class HeartbeatSender:
         return Work(totals.num_steps, num_tokens, traffic.sent_bytes, traffic.received_bytes)
 
     def counters(self) -> Counters:
-        """Returns this peer's work so far, within the bounds of the protocol."""
+        """Returns this peer's cumulative counters, clamped to the protocol's bounds."""
         totals = TrainerTotals() if self._trainer is None else self._trainer.totals
         expert_tokens = sorted(totals.expert_tokens.items())
         held_out_loss, initial_held_out_loss = totals.held_out_losses
@@ -148,7 +151,7 @@ class HeartbeatSender:
 
     def _describe_state(self) -> str:
         if self._disk_watch.is_full:
-            return "disk full; its work waits"
+            return "disk full; work is on hold"
         if self._is_non_finite:
             return PAUSED_STATE
         if self._progress.description:
@@ -157,5 +160,5 @@ class HeartbeatSender:
             return "fetching weights"
         state = "storing" if self._sender is None else self._sender.activity
         if not self._session.is_open:
-            state += "; the host is away, rounds wait"
+            state += "; the host is offline, rounds are on hold"
         return state

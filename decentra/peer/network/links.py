@@ -17,16 +17,16 @@ from decentra.protocol.messages import NO_PEER
 from decentra.protocol.requests import CHUNK_BYTES, GetBlob, PutDeltas, PutUpdates, TakeChunk
 from decentra.protocol.sources import higher_ranks
 
-# With a limit, chunks are small, so that no stream is silent for long while it waits.
+# With a bandwidth limit, small chunks keep any stream from being idle for long between turns.
 PACED_CHUNK_BYTES = 8 << 10
 
 
 @dataclass
 class Traffic:
-    """Counts a peer's packets and blobs, and limits all its uploads together.
+    """Counts the bytes that a peer transfers, and limits its total upload bandwidth.
 
     Attributes:
-        max_bytes_per_s: The limit on uploads; 0 if there is none.
+        max_bytes_per_s: The upload bandwidth limit; 0 for no limit.
         sent_bytes: The bytes sent so far.
         received_bytes: The bytes received so far.
     """
@@ -37,7 +37,7 @@ class Traffic:
     _free_at: float = 0.0
 
     async def chunks(self, packets: Sequence[Buffer]) -> AsyncIterator[Buffer]:
-        """Yields the packets in chunks, each when it may be sent: first come, first served."""
+        """Yields the packets in rate-limited chunks. Concurrent uploads share a FIFO queue."""
         chunk_bytes = PACED_CHUNK_BYTES if self.max_bytes_per_s else CHUNK_BYTES
         for packet in packets:
             for start in range(0, len(packet), chunk_bytes):
@@ -54,7 +54,7 @@ class Traffic:
 
 
 class Links:
-    """Sends a request by the one way that leads to its callee.
+    """Sends requests to the host over gRPC, and to other peers over libp2p.
 
     Attributes:
         exchange: Makes requests over libp2p.
@@ -82,12 +82,15 @@ class Links:
             await self.exchange.request(peer, request, lambda _chunk: None, chunks)
 
     async def download(self, request: GetBlob, max_bytes: int, origin: PeerId = NO_PEER) -> bytes:
-        """Asks the peers of higher rank for a blob, others if the host is away, and the host last.
+        """Downloads a blob from other peers, or from the host as a last resort.
+
+        The first sources are this peer's ancestors in the blob's distribution tree. If the host is
+        unreachable, further peers are tried.
 
         Args:
-            request: The blob.
-            max_bytes: Its size, or a bound on it.
-            origin: The reducer that made it, if it is an update.
+            request: The request that identifies the blob.
+            max_bytes: The size of the blob, or an upper bound on it.
+            origin: The reducer that produced the blob, if it is an update.
 
         Raises:
             DecentraError: See `Downloader.download`.

@@ -1,8 +1,9 @@
-"""Asks a few neighbours for newer entries of the log, again and again.
+"""Periodically polls a few neighbouring peers for newer entries of the run's log.
 
-So a peer catches up while the host is away, finds a host that has moved or taken over, and notices
-a host that signs two logs. A peer that is asked by one with a later log asks back, so news spreads
-in both directions. Each visit has a task and a deadline of its own, so a slow one delays no other.
+This lets a peer catch up while the host is offline, find a host that has moved or taken over, and
+detect a host that signs two conflicting logs. If a request shows that the caller has a newer log,
+the receiver polls the caller in return, so entries spread in both directions. Each poll (a "visit")
+has its own task and timeout, so a slow neighbour does not delay the others.
 """
 
 from __future__ import annotations
@@ -24,20 +25,21 @@ from decentra.protocol.requests import GetLog
 from decentra.storage.contacts import Contact, read_contacts, write_contacts
 
 MAX_VISITS = 12
-# One party can make any number of leads and stall them, so they leave room for the neighbours.
+# Leads are peers that claim to have a newer log. An attacker can create any number of them and
+# stall their visits, so this lower limit reserves capacity for the regular neighbours.
 MAX_VISITS_WITH_LEADS = 8
 
 Follow = Callable[[Continuation], None]
 
 
 class LogGossip:
-    """The task that visits neighbours.
+    """The background task that polls neighbours for new log entries.
 
     Args:
-        view: Has this peer's log.
-        addresses: This peer's own, for `pull` on the same machine.
-        neighbours: Chooses whom to visit.
-        exchange: Asks them.
+        view: Provides this peer's log.
+        addresses: This peer's addresses, which are saved for use by `pull` on the same machine.
+        neighbours: Selects the peers to poll.
+        exchange: Sends the requests.
         ports: The disk, the worker and the events.
     """
 
@@ -58,7 +60,7 @@ class LogGossip:
         self._saved_contacts: list[Contact] = []
 
     async def run(self, follow: Follow) -> None:
-        """Visits neighbours until the task is cancelled, and gives what is new to `follow`."""
+        """Polls neighbours until the task is cancelled, and passes new entries to `follow`."""
         contacts = await self._ports.compute(read_contacts, self._ports.disk)
         self._neighbours.add_contacts(reversed(contacts))
         async with asyncio.TaskGroup() as visits:
@@ -69,7 +71,7 @@ class LogGossip:
                         self._visiting.add(peer)
                         visits.create_task(self._visit(peer, follow))
 
-            if self._view.is_host:  # its term is to start from the newest log that it can reach
+            if self._view.is_host:  # a new host must start from the newest reachable log
                 start_visits([contact.peer for contact in self._neighbours.contacts()], MAX_VISITS)
             next_round_at = 0.0
             while True:
@@ -89,10 +91,10 @@ class LogGossip:
             await self._compare(peer, follow)
             has_log = True
         except Refused:
-            pass  # it is behind, and asks back; or it has just started
+            pass  # the neighbour has just started, or is behind and will poll this peer
         except LogForked as error:
             self._ports.events.emit("log-forked", reason=str(error))
-        except Exception as error:  # task boundary: no neighbour may end this peer
+        except Exception as error:  # task boundary: a neighbour must not crash this peer
             if not isinstance(error, TRANSIENT_ERRORS):
                 report_failure(self._ports.events, f"visiting {short(peer)}", repr(error))
             self._view.backoff.add(peer, loop_time())
@@ -112,7 +114,7 @@ class LogGossip:
         if signed_log.position > position and not self._view.is_current:
             name = self._view.peer(peer).name or short(peer)
             number = signed_log.position.number
-            reason = f"has the log up to entry {number} from {name}"
+            reason = f"received the log up to entry {number} from {name}"
             self._ports.events.emit("caught-up", reason=reason, entry=number)
 
     async def _save_contacts(self) -> None:

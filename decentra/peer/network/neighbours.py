@@ -1,7 +1,8 @@
-"""Chooses the peers with which this one compares its log. No I/O, no clock.
+"""Chooses the neighbours that this peer polls for newer log entries. No I/O, no clock.
 
-A peer keeps a few random neighbours and replaces one now and then, because a new stream costs as
-much as several comparisons. So its traffic does not grow with the number of peers.
+A peer polls a few random neighbours, so its traffic does not grow with the number of peers. It
+replaces a neighbour only occasionally, because opening a stream costs as much as several polls. In
+addition, it polls each lead once. A lead is a peer that may have a newer log.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ MAX_LEADS = 4
 
 
 class Neighbours:
-    """The peers that this one knows, and those among them that it asks.
+    """Tracks the known peers, and selects the neighbours to poll among them.
 
     Args:
-        view: The peers that the service has named.
+        view: Provides the peers reported by the service.
         revoked: The ids of revoked peers, kept up to date by the caller.
-        rng: Makes the choices.
+        rng: The random number generator for selecting neighbours.
 
     Attributes:
-        has_leads: Is set while `take_leads` has some.
+        has_leads: An event that is set while there are leads for `take_leads` to return.
     """
 
     def __init__(self, view: RunView, revoked: Container[str], rng: random.Random) -> None:
@@ -37,22 +38,22 @@ class Neighbours:
         self._view = view
         self._revoked = revoked
         self._rng = rng
-        self._contacts: dict[PeerId, Contact] = {}  # once named by the service, oldest first
-        self._published: dict[PeerId, Contact] = {}  # others in the DHT, which may be strangers
+        self._contacts: dict[PeerId, Contact] = {}  # reported by the service, oldest first
+        self._published: dict[PeerId, Contact] = {}  # found only in the DHT; unauthenticated
         self._chosen: list[PeerId] = []
         self._leads: list[PeerId] = []
         self._led_at: dict[PeerId, float] = {}
         self._replace_at = 0.0
 
     def addresses_of(self, peer: PeerId) -> tuple[str, ...]:
-        """Returns a peer's addresses. If the service does not know better, all that are known."""
+        """Returns a peer's current addresses from the service, or else all its known addresses."""
         named = self._view.peer(peer)
         if self._view.is_current and named.is_live:
             return named.addresses
         return tuple(dict.fromkeys(self._contact(peer).addresses + named.addresses))
 
     def contacts(self) -> list[Contact]:
-        """Returns the peers that are worth keeping for a restart, the present ones first."""
+        """Returns the contacts to save for the next start, with online peers first."""
         peers = dict.fromkeys([*self._present(), *reversed(self._contacts)])
         kept = [peer for peer in peers if peer not in self._revoked][:MAX_CONTACTS]
         contacts = []
@@ -63,7 +64,7 @@ class Neighbours:
         return contacts
 
     def add_contacts(self, contacts: Iterable[Contact]) -> None:
-        """Remembers peers of the run. If there are too many, those that came first are dropped."""
+        """Adds peers of the run to the contacts, dropping the oldest beyond `MAX_CONTACTS`."""
         for contact in contacts:
             if contact.peer == self._view.me:
                 continue
@@ -74,7 +75,7 @@ class Neighbours:
             del self._contacts[peer]
 
     def set_records(self, records: Sequence[Contact]) -> None:
-        """Takes the result of a DHT lookup. Unknown publishers push out no peer of the run."""
+        """Stores the result of a DHT lookup. Unknown publishers never evict known peers."""
         self.add_contacts([record for record in records if record.peer in self._contacts])
         known = {self._view.me, *self._contacts}
         unknown = [record for record in records if record.peer not in known]
@@ -84,7 +85,7 @@ class Neighbours:
             self.add_lead(record.peer)
 
     def add_lead(self, peer: PeerId, position: LogPosition | None = None) -> None:
-        """Has a peer asked once, unless the service sends its log to both of them anyway."""
+        """Schedules one poll of a peer, unless both peers receive the log from the same service."""
         view = self._view
         has_same_term = position is None or position.term == view.state.term
         is_in_same_run = view.is_current and view.peer(peer).is_live and has_same_term
@@ -93,9 +94,9 @@ class Neighbours:
             self.has_leads.set()
 
     def take_leads(self, now: float) -> list[PeerId]:
-        """Returns the leads and forgets them. Each peer is a lead at most once in an interval.
+        """Returns and clears the leads. Each peer is returned at most once per gossip interval.
 
-        Otherwise two peers whose logs stay apart would ask each other back without a pause.
+        Without this limit, two peers whose logs never converge would poll each other continuously.
         """
         recent = {peer: at for peer, at in self._led_at.items() if now < at + timing.GOSSIP_S}
         leads = [peer for peer in self._leads if peer not in recent and peer not in self._revoked]
@@ -105,7 +106,7 @@ class Neighbours:
         return leads
 
     def choose(self, now: float, busy: Collection[PeerId]) -> list[PeerId]:
-        """Returns the neighbours. Those that are still `busy` with a request are replaced."""
+        """Returns the neighbours to poll, replacing any that are still `busy` with a request."""
         avoided = self._view.backoff.avoided(now)
         unfit = {*busy, *avoided}
         chosen = [peer for peer in self._chosen if peer not in unfit and peer not in self._revoked]
@@ -117,12 +118,13 @@ class Neighbours:
             free = [peer for peer in known if peer not in taken and peer not in self._revoked]
             chosen += self._rng.sample(free, min(len(free), NUM_NEIGHBOURS - len(chosen)))
         self._chosen = chosen
-        # Without the service, one that has failed may be the only way back to the run.
+        # While the service is unreachable, retry failed peers too: they may be the only connection
+        # to the run.
         retried = [] if self._view.is_current else sorted(avoided.difference(busy))
         return chosen + self._rng.sample(retried, min(len(retried), NUM_NEIGHBOURS - len(chosen)))
 
     def _present(self) -> list[PeerId]:
-        """Returns the peers that were present when the service last spoke."""
+        """Returns the other peers that were online in the service's latest report."""
         peers = self._view.peers.values()
         return [peer.peer for peer in peers if peer.is_live and peer.peer != self._view.me]
 

@@ -1,4 +1,4 @@
-"""Watches by which way this peer's deltas and updates travel."""
+"""Tracks whether this peer's deltas and updates travel directly, by relay or through the host."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ class RouteWatch:
 
 
 def route_of(view: RunView, connections: Mapping[PeerId, Route]) -> Route | None:
-    """Returns the least direct way between a peer and the other peers that reduce.
+    """Returns the least direct route from this peer to any other reducer.
 
     Returns:
-        None for the host itself, and while a peer has no connection to any of those reducers.
+        The route, or None if this peer is the host or is not connected to any of the reducers.
     """
     reducers = {reducer for _, reducer in view.plan.reducers} - {view.me}
     if view.is_host:

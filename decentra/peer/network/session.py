@@ -1,7 +1,7 @@
-"""A peer's stream to the averaging service, which reconnects by itself.
+"""A peer's stream to the averaging service, with automatic reconnection.
 
-Messages that are sent while no stream is open are dropped. The service sends its whole state on
-each new stream, and the peer then repeats whatever that state still asks for.
+Messages sent while no stream is open are dropped. The service sends its full state on each new
+stream, and the peer then resends any messages that are still needed.
 """
 
 from __future__ import annotations
@@ -40,17 +40,19 @@ class ServiceSession:
     """Keeps a stream to the service open, and keeps `view` up to date.
 
     Args:
-        view: Gets the service's plans and views.
+        view: The view to update with the service's messages.
         service: Opens the streams.
-        events: Gets an event when the service comes and goes.
-        was_admitted: An earlier process of this peer took part in the run. Another service at
-            the run's address is then taken for a temporary fault.
+        events: Receives an event when the connection is established or lost.
+        was_admitted: Whether an earlier process of this peer took part in the run. If so, finding a
+            different service at the run's address is treated as a temporary failure.
 
     Attributes:
-        changed: Is set after each message, and when a stream begins, ends or cannot be opened.
-        is_heartbeat_due: Set it if the service should hear of this peer's state at once.
-        has_failed: An attempt to reach the service has failed in this process.
-        is_host_silent: The newest attempt has failed. A host that is still starting answers.
+        changed: A signal that is set after each message, and when a stream opens, closes or fails
+            to open.
+        is_heartbeat_due: An event that callers set to trigger an immediate heartbeat.
+        has_failed: Whether any attempt to reach the service has failed in this process.
+        is_host_silent: Whether the latest connection attempt failed. A host that is still starting
+            counts as responsive.
     """
 
     def __init__(
@@ -83,7 +85,7 @@ class ServiceSession:
             self._outbox.put_nowait(message)
 
     async def flush(self) -> None:
-        """Waits a moment for the queued messages to leave."""
+        """Waits until the queued messages are sent, for at most `timing.FLUSH_S` seconds."""
         if self._outbox is None:
             return
         with suppress(TimeoutError):
@@ -91,7 +93,7 @@ class ServiceSession:
                 await self._outbox.join()
 
     def reconnect(self) -> None:
-        """Ends the stream, because gossip has brought a later term than that of its service."""
+        """Closes the stream to force a reconnect, after gossip has revealed a newer host term."""
         if self._stream_deadline is not None and not self._stream_deadline.expired():
             self._stream_deadline.reschedule(0)
 
@@ -100,12 +102,12 @@ class ServiceSession:
 
         Args:
             make_hello: Returns the first message for a new stream.
-            dispatch: Receives each message of the service, before `view` shows it.
+            dispatch: Receives each message from the service, before it is applied to `view`.
 
         Raises:
             Revoked: The organiser revoked this peer.
             RunOver: The run has ended.
-            DecentraError: Something else keeps out a peer that the run has never let in.
+            DecentraError: The peer has never been admitted, and cannot join for another reason.
         """
         jitter = random.Random(self.view.me)
         pauses_s = backoff(timing.RETRY_S, timing.MAX_RECONNECT_PAUSE_S, jitter)
@@ -132,11 +134,11 @@ class ServiceSession:
             await asyncio.sleep(pause_s)
 
     async def _connect(self, make_hello: Callable[[], Hello]) -> ServiceStream:
-        """Opens a stream. A service that asks for this peer's log gets it first."""
+        """Opens a stream, first uploading this peer's log if the service's log is behind."""
         view = self.view
         signed_log = view.signed_log
         while True:
-            if not view.is_host:  # the host's own peer stays with the service beside it
+            if not view.is_host:  # the host's own peer always uses the local service
                 term = max(view.state.term, view.later_term)
                 await self._service.follow(term, view.later_addresses + view.state.addresses)
             try:

@@ -1,1 +1,1 @@
-"""Merges deltas into updates, which the host checks. Begin with `reducer`."""
+"""Merges deltas into updates, which the host validates. Start reading at `reducer`."""

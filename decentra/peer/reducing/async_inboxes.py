@@ -1,6 +1,6 @@
-"""The deltas that wait at a reducer of an async run, and when to merge them. No I/O, no clock.
+"""Buffers deltas at a reducer of an asynchronous run, and decides when to merge them.
 
-Times are seconds of the event loop.
+No I/O, no clock. Times are event loop times in seconds.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from decentra.protocol import pacing, timing, validation
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.stragglers import StragglerPolicy
 
-SMALL_PACKET_BYTES = 1 << 18  # a smaller packet costs less than the messages about it
+SMALL_PACKET_BYTES = 1 << 18  # below this size, message overhead outweighs the packet itself
 
 
 class DeltaInbox:
@@ -27,7 +27,8 @@ class DeltaInbox:
 
     Attributes:
         deltas: The newest delta of each sender.
-        start: The entry that gave the fragment its weights when the round began.
+        start: The number of the log entry that produced the fragment's weights at the start of the
+            round.
     """
 
     def __init__(self, manifest: Manifest, start: int) -> None:
@@ -35,27 +36,29 @@ class DeltaInbox:
         self.start = start
         self._manifest = manifest
         self._stragglers = StragglerPolicy[PeerId](manifest.rounds.straggler_timeout_s)
-        self._allowed_at: dict[PeerId, float] = {}  # when each sender may cause its next round
-        # The trainers that the newest merge waited for. The turn may change before its entry.
+        self._allowed_at: dict[PeerId, float] = {}  # earliest next merge for each sender
+        # The trainers that the latest merge waited for. They are saved because the active trainers
+        # may change before the merge is committed.
         self._awaited: Collection[PeerId] = ()
 
     def add(self, sender: PeerId, delta: ReceivedDelta, *, is_slow: bool = False) -> None:
         """Stores a delta in place of its sender's previous one.
 
-        A slow trainer sends at any time of a round, so its arrival says nothing about the pace.
+        A slow trainer may send at any point in a round, so its arrival time is excluded from the
+        straggler statistics.
         """
         self.deltas[sender] = delta
         if not is_slow:
             self._stragglers.record_arrival(sender, delta.arrived_at)
 
     def forget_peer(self, peer: PeerId) -> None:
-        """Drops all that is known about a peer."""
+        """Drops a peer's delta and timing history."""
         self.deltas.pop(peer, None)
         self._allowed_at.pop(peer, None)
         self._stragglers.forget(peer)
 
     def end_round(self, start: int, now: float) -> None:
-        """Notes that the fragment has moved."""
+        """Starts a new round after a log entry has updated the fragment."""
         self.start = start
         if not self.deltas:  # another peer reduces the fragment
             self._stragglers = StragglerPolicy(self._manifest.rounds.straggler_timeout_s)
@@ -64,13 +67,14 @@ class DeltaInbox:
         self.deltas = {peer: delta for peer, delta in self.deltas.items() if delta.packet}
 
     def allowed_at(self, sender: PeerId) -> float:
-        """Returns the time before which a sender's delta is not merged."""
+        """Returns the earliest time at which a sender's delta may be merged."""
         return self._allowed_at.get(sender, -math.inf)
 
     def select(self, awaited: Collection[PeerId], now: float) -> dict[PeerId, ReceivedDelta]:
-        """Returns the deltas for a merge that has waited for these trainers.
+        """Returns the deltas to merge, and records that the merge waited for `awaited`.
 
-        A sender has one delta in each `rounds.min_interval_s`, and its last ones without a pause.
+        Each sender is limited to one delta per `rounds.min_interval_s`, with a burst allowance so
+        that its final deltas are not delayed.
         """
         self._awaited = awaited
         interval_s = self._manifest.rounds.min_interval_s or 0.0
@@ -83,7 +87,7 @@ class DeltaInbox:
         return selected
 
     def due_at(self, awaited: Collection[PeerId]) -> float:
-        """Returns when to merge, if no further delta of these trainers arrives."""
+        """Returns the time at which to merge if no further delta arrives from `awaited`."""
         senders = [peer for peer, delta in self.deltas.items() if delta.packet]
         if not senders:
             return math.inf
@@ -98,10 +102,13 @@ class DeltaInbox:
         return {peer: delta.arrived_at for peer, delta in self.deltas.items()}
 
     def _minority_due_at(self, awaited: Collection[PeerId]) -> float:
-        """Returns when fewer than half of the trainers may have a round, or 0 if half have come.
+        """Returns the earliest time to merge with fewer than half of the awaited trainers.
 
-        A forged delta takes no time to make. If the others were not waited for because they seem
-        slow, its sender would outweigh them by the number of its rounds.
+        Returns 0 if at least half have sent a delta, or if clipping is disabled or has too few
+        trainers to compare.
+
+        An attacker can forge a delta instantly, which makes honest trainers look like stragglers.
+        Without this delay, the attacker would dominate by contributing to many more rounds.
         """
         num_arrived = len(self.deltas.keys() & set(awaited))
         is_bounded = self._manifest.outer.clipping and len(awaited) >= MIN_VOTERS
@@ -111,7 +118,7 @@ class DeltaInbox:
 
 
 class AsyncInboxes(Inboxes):
-    """Implements `Inboxes` for an async run, in which each fragment has rounds of its own."""
+    """Implements `Inboxes` for an asynchronous run, where each fragment has its own rounds."""
 
     def __init__(self, view: RunView) -> None:
         super().__init__(view)
@@ -156,7 +163,7 @@ class AsyncInboxes(Inboxes):
                 later.append(linger_until)
                 due = []
         self.changed.set_at(min(later, default=math.inf))
-        # The longest waiting come first, or a slow peer would merge the same ones again and again.
+        # Least recently updated first. Otherwise a slow reducer would starve some fragments.
         return sorted(due, key=lambda fragment: self.of(fragment).start)
 
     def _awaited_trainers(self, fragment: FragmentId) -> list[PeerId]:
@@ -166,10 +173,11 @@ class AsyncInboxes(Inboxes):
         return [peer for peer in active if peer not in view.plan.slow.trainers]
 
     def _linger_until(self, due: Sequence[FragmentId]) -> float:
-        """Returns the time until which complete fragments wait for the incomplete ones.
+        """Returns the time until which ready fragments are held back to be batched with others.
 
-        Each entry costs every peer a message. With turns it costs the most, and a turn ends only
-        with the other fragments anyway.
+        Batching reduces the number of log entries, each of which is sent to every peer. It matters
+        most in large runs where trainers take turns. A turn ends only when the other fragments are
+        merged too, so waiting for them costs little.
         """
         until = self._small_delta_at + timing.LINGER_S
         if not self._view.plan.current_trainers:
@@ -190,7 +198,8 @@ class AsyncInboxes(Inboxes):
         trainers = view.trainers(fragment.id)
         new_clipper = Clipper(fragment, view.state.manifest.outer.max_weight)
         clipper = self._clippers.pop(fragment.id, new_clipper)
-        # At the end, the votes of those that have left bound a late delta.
+        # While the run is stopping, keep the history of departed peers, so that late deltas can
+        # still be clipped against it.
         if not view.state.is_stopping:
             clipper.keep_only({*trainers, *deltas})
         return RoundDeltas(deltas, clipper, pacing.active_fraction(view.plan, deltas, trainers))
@@ -209,7 +218,7 @@ class AsyncInboxes(Inboxes):
             inbox.forget_peer(peer)
 
     def follow(self, now: float) -> None:
-        """Ends the rounds of the fragments that new entries have moved."""
+        """Ends the current round of each fragment that new log entries have updated."""
         for fragment, inbox in self._inboxes.items():
             start = self._view.state.fragment_states[fragment].entry
             if start != inbox.start:
@@ -217,7 +226,7 @@ class AsyncInboxes(Inboxes):
                 self._drop_stale(fragment)
 
     def _drop_stale(self, fragment: FragmentId) -> None:
-        """Drops the deltas that are merged or void. A trainer offers any other one again."""
+        """Drops the deltas that can no longer be merged. Trainers resend them if necessary."""
         deltas = self.of(fragment).deltas
         for sender, delta in list(deltas.items()):
             if delta.packet and not self._counts(sender, delta.header):

@@ -1,6 +1,6 @@
-"""The interface through which a reducer keeps deltas, and selects those of a round.
+"""The interface through which a reducer buffers deltas and selects them for merging.
 
-`SyncInboxes` and `AsyncInboxes` implement it. Times are seconds of the event loop.
+`SyncInboxes` and `AsyncInboxes` implement it. Times are event loop times in seconds.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ class RoundDeltas:
 
 
 class Inboxes(ABC):
-    """Keeps the deltas that trainers bring, for as long as they may count.
+    """Holds the deltas received from trainers for as long as they can be merged.
 
     Attributes:
-        changed: Is set when a fragment may have become due.
+        changed: A signal that is set when a fragment may have become ready to merge.
     """
 
     def __init__(self, view: RunView) -> None:
@@ -42,7 +42,7 @@ class Inboxes(ABC):
 
     @abstractmethod
     def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> bool:
-        """Takes a delta, and returns whether it counts as yet."""
+        """Stores a delta if it can currently be merged, and returns whether it was accepted."""
 
     @abstractmethod
     async def due(self, fragments: Sequence[FragmentId], now: float) -> list[FragmentId]:
@@ -62,15 +62,15 @@ class Inboxes(ABC):
 
     @abstractmethod
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
-        """Takes back what `select` has lent to a job, and drops the deltas that were damaged."""
+        """Recovers the state that `select` passed to a job, and drops the corrupt deltas."""
 
     @abstractmethod
     def follow(self, now: float) -> None:
-        """Drops from memory the deltas that new entries have merged or made void."""
+        """Drops from memory the deltas that new log entries have merged or invalidated."""
 
     @abstractmethod
     def forget_peer(self, peer: PeerId) -> None:
-        """Frees the memory for a peer that left long ago."""
+        """Drops the in-memory deltas and state of a peer that has left or was revoked."""
 
     def delivered(self) -> tuple[PeerId, ...]:
         """Returns the trainers whose slices of the open round are stored."""

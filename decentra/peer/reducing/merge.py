@@ -1,4 +1,4 @@
-"""The worker job of a reducer: it decodes deltas, reduces their round and stores the update."""
+"""The worker job that decodes a round's deltas, merges them into an update and stores it."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ from decentra.protocol.validation import MAX_DELTA_TOKENS
 from decentra.runtime.system import map_in_threads
 from decentra.storage.files import BlobStore
 
-# A delta may move a value by this much: far more than training does, and its square is finite.
+# The maximum absolute value in a delta. It is far above anything that training produces, and its
+# square is still finite in fp32.
 MAX_CHANGE = 2.0**40
 
 
 @dataclass(frozen=True)
 class ReceivedDelta:
-    """A delta at its reducer. An empty packet says that its sender trained nothing."""
+    """A received delta. An empty packet means that the sender did not train the fragment."""
 
     header: DeltaHeader
     packet: bytes
@@ -42,9 +43,10 @@ class MergeJob:
     """The inputs of one merge.
 
     Attributes:
-        round: The fragment's round. A `Clipper` in it is lent to the job, which changes it.
+        round: The fragment's round. If it contains a `Clipper`, the job has exclusive access to the
+            clipper and modifies it.
         start: See `UpdateReport`.
-        reducer: This peer.
+        reducer: This peer's id.
         deltas: The deltas to merge, by sender.
     """
 
@@ -61,9 +63,10 @@ class MergeResult:
     Attributes:
         damaged: The senders whose deltas could not be decoded.
         report: Describes the new update, if there is one.
-        packet: That update.
-        optimizer_state: Names the blob of the outer optimizer's state after it, if it has any.
-        twins: Two senders whose deltas are equal and not zero, if there are any.
+        packet: The encoded update.
+        optimizer_state: The digest of the outer optimizer's state after the update, if the
+            optimizer has state.
+        twins: Two senders whose deltas are identical and nonzero, or empty if there are none.
     """
 
     damaged: Sequence[PeerId]
@@ -76,7 +79,7 @@ class MergeResult:
 def merge_all(
     jobs: Sequence[MergeJob], blobs: BlobStore, num_threads: int = 1
 ) -> list[MergeResult]:
-    """Merges different fragments, and stores the updates and their residuals. Blocks.
+    """Merges the deltas of several fragments, and stores the updates and residuals. Blocking.
 
     Raises:
         OSError: The disk is full.
@@ -99,7 +102,7 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
             deltas[peer] = _decode(peer, received, fragment, min_tokens=int(not is_sync))
         except RejectedPayload:
             damaged.append(peer)
-    if is_sync:  # the round closes only with a delta of every peer
+    if is_sync:  # a synchronous round needs a delta from every peer
         deltas |= {peer: _empty_delta(fragment) for peer in damaged}
     if not deltas:
         return MergeResult(damaged)
@@ -131,7 +134,8 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
         step_fraction=update.step_fraction,
     )
     state = _store(blobs, result.state_SN.numpy().tobytes())
-    # Weight decay moves idle experts alike at all peers, and so may a rule for a buffer.
+    # Check only dense fragments. Deltas of unused experts (from weight decay) and of buffers can
+    # legitimately be identical across peers.
     twins = _find_twins(deltas) if fragment.module == DENSE else ()
     return MergeResult(damaged, report, update.packet, state, twins)
 

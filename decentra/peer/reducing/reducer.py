@@ -1,6 +1,7 @@
-"""The task of a reducer: it merges the deltas of its fragments and sends the updates to the host.
+"""The reducer task, which merges trainers' deltas into updates and sends these to the host.
 
-`Inboxes` keeps the deltas, `merge` computes, and the host decides whether an update counts.
+`Inboxes` buffers the deltas, `merge` computes the updates, and the host validates each update
+before it is committed to the log.
 """
 
 from __future__ import annotations
@@ -33,22 +34,22 @@ from decentra.protocol.requests import GetBlob, PutUpdates
 from decentra.storage.files import BlobStore
 
 MAX_BATCH_ELEMENTS = 1 << 22  # fragments are merged together up to this size
-BATCHES_PER_THREAD = 3  # with fewer, one thread would often end long before the others
+BATCHES_PER_THREAD = 3  # with fewer, threads would often sit idle at the end of a job
 
 
 @dataclass(frozen=True)
 class _Proposal:
-    """An update that this process of the host has accepted."""
+    """An update that the host has accepted, with the id of the host process that accepted it."""
 
     report: UpdateReport
     host_process: str
 
 
 class Reducer:
-    """Merges the fragments that the plan gives to this peer, as soon as their deltas are here.
+    """Merges the deltas of the fragments assigned to this peer, as soon as they are ready.
 
     Attributes:
-        wakeup: Is set when `step` may have work.
+        wakeup: A signal that is set when `step` may have work.
     """
 
     def __init__(
@@ -75,11 +76,11 @@ class Reducer:
         self._is_working = asyncio.Lock()
 
     async def step(self) -> bool:
-        """Merges the next batch of fragments, and returns whether one was due.
+        """Merges the next batch of fragments, and returns whether any fragment was ready.
 
         Raises:
             OSError: The disk is full.
-            DecentraError: The host did not take the updates.
+            DecentraError: The host did not accept the updates.
         """
         if not self._view.state.is_trusted(self._view.me):
             return False
@@ -89,16 +90,17 @@ class Reducer:
             return await self._merge_next_batch()
 
     async def sweep(self) -> None:
-        """Deletes the blobs that nothing refers to, such as updates that the log did not take.
+        """Deletes unreferenced blobs, such as updates that were never committed.
 
-        It is a reducer's job, because the files of a merge have no reference until that has ended.
+        This method belongs to the reducer because it must not overlap with a merge, whose output
+        files are unreferenced until the merge finishes.
 
         Raises:
             OSError: A file cannot be deleted.
         """
         async with self._is_working, self._replica.weights.lock:
             if not (self._view.is_current and self._view.peers):
-                return  # the service may have entries that refer to more
+                return  # entries not yet received may refer to more blobs
             await self._pin_states()
             await self._pin_residuals()
             reports = self._checker.open_reports()
@@ -125,23 +127,23 @@ class Reducer:
         return True
 
     def _name_twins(self, results: Sequence[MergeResult]) -> None:
-        """Warns once of two peers that do the same work."""
+        """Warns, at most once, if two peers have sent identical deltas."""
         twins = next((result.twins for result in results if result.twins), ())
         if twins and not self._has_named_twins:
             self._has_named_twins = True
             names = " and ".join(self._view.peer(peer).name or short(peer) for peer in twins)
             reason = (
                 f"{names} have sent identical deltas, so one of them adds nothing. If they have "
-                "the same data and seed, write torch.manual_seed(swarm.seed) inside the block"
+                "the same data and seed, call torch.manual_seed(swarm.seed) inside the Swarm block"
             )
             self._ports.events.emit("identical-deltas", reason=reason)
 
     @cached_property
     def _optimizer(self) -> OuterOptimizer:
-        """A peer that never reduces need not have it installed."""
+        """The outer optimizer. It is loaded lazily, so only reducers need to have it installed."""
         return outer_optimizer_of(self._view.state.manifest)
 
-    # ------------------------------------------------------------ when
+    # ------------------------------------------------------------ scheduling
 
     def _unmerged_fragments(self) -> list[FragmentId]:
         """Returns the fragments that need an update from this peer."""
@@ -156,7 +158,7 @@ class Reducer:
         return fragments
 
     def _is_proposed(self, fragment: FragmentId) -> bool:
-        """Returns whether the host has an update of this peer that is going to count."""
+        """Returns whether the host has accepted an update from this peer that is still valid."""
         view = self._view
         proposal = self._proposals.get(fragment)
         if proposal is None or proposal.host_process != view.peer(view.host).process:
@@ -175,7 +177,7 @@ class Reducer:
             batch.append(fragment)
         return batch
 
-    # ------------------------------------------------------------ what earlier rounds left
+    # ------------------------------------------------------------ state from earlier rounds
 
     async def _optimizer_state_of(self, state: FragmentState) -> Tensor | None:
         num_vectors = self._optimizer.num_state_vectors
@@ -186,12 +188,16 @@ class Reducer:
         read = self._checker.optimizer_states.read
         state_SN = await self._ports.compute(read, layout, state.weights, num_vectors)
         if state_SN is None and state.weights != initial_weights:
-            reason = f"this host lacks the outer optimizer's state of {state.fragment}; it restarts"
+            reason = f"the outer optimizer's state for {state.fragment} is missing, so it is reset"
             self._ports.events.emit("optimizer-state-lost", reason=reason)
         return state_SN
 
     async def _residual_of(self, state: FragmentState) -> bytes:
-        """Returns a fragment's residual, which its former reducer may hand on."""
+        """Returns a fragment's residual, which is the compression error of its last update.
+
+        If it is not stored locally, it is downloaded from the previous reducer. Returns empty bytes
+        if there is no residual or the download fails.
+        """
         fragment = state.fragment
         if not state.residual:
             return b""
@@ -204,19 +210,19 @@ class Reducer:
             downloader = self._links.downloader
             return await downloader.download(GetBlob(state.residual), max_bytes, sources)
         except DecentraError as error:
-            reason = f"the run goes on without the rounding error of the last update of {fragment}"
+            reason = f"continuing without the error feedback from the last update of {fragment}"
             self._ports.events.emit("residual-lost", reason=reason, detail=str(error))
             return b""
 
     async def _pin_states(self) -> None:
-        """Pins, once, the states of the outer optimizer that an earlier process has left."""
+        """Pins the outer optimizer states saved by an earlier process. Runs only once."""
         if self._view.is_host and self._optimizer.num_state_vectors and not self._has_pinned_states:
             fragments = tuple(self._view.state.manifest.initial_checkpoint)
             await self._ports.compute(self._checker.optimizer_states.pin, fragments)
             self._has_pinned_states = True
 
     async def _pin_residuals(self) -> None:
-        """Keeps on disk the residuals that the log names or may name, and deletes older ones."""
+        """Pins the residuals of committed and proposed updates, and releases older ones."""
         wanted = {state.residual for state in self._view.state.fragment_states.values()}
         wanted |= {proposal.report.residual for proposal in self._proposals.values()}
         wanted = set(filter(None, wanted))

@@ -1,10 +1,12 @@
-"""The slices that wait at the host of a sync run, until their round is complete.
+"""Stores the deltas that the host of a synchronous run receives, until their round is complete.
 
-A slice counts as delivered once all its fragments are on disk. It then outlasts the processes of
-its trainer and of the host. A restarted trainer trains the open slice again, and replaces it. The
-round waits for that while the trainer is connected, because not every loop can leave a slice early.
+A slice is the result of one peer's local steps in a round, with one delta per fragment. It counts
+as delivered once all its deltas are on disk, and then survives restarts of the trainer and the
+host. A restarted trainer repeats the slice of the open round and replaces the stored one. While
+that trainer is connected, the round waits for the replacement, because some training loops cannot
+stop in the middle of a slice.
 
-Packets go to disk as they arrive, and come back for the merge of one fragment at a time.
+Packets are written to disk as they arrive, and are read back one fragment at a time for merging.
 """
 
 from __future__ import annotations
@@ -32,11 +34,11 @@ from decentra.storage.slices import (
     write_slice,
 )
 
-MAX_UNWRITTEN_BYTES = 1 << 20  # of one sender; smaller packets are written together
+MAX_UNWRITTEN_BYTES = 1 << 20  # per sender; smaller packets are buffered and written together
 
 
 class SyncInboxes(Inboxes):
-    """Implements `Inboxes` for a sync run. Only the host has any slices."""
+    """Implements `Inboxes` for a synchronous run. Only the host stores slices."""
 
     def __init__(self, session: ServiceSession, ports: Ports) -> None:
         super().__init__(session.view)
@@ -45,11 +47,10 @@ class SyncInboxes(Inboxes):
         # The deltas of incomplete slices: first in memory, and then on disk.
         self._unwritten: dict[PeerId, dict[FragmentId, ReceivedDelta]] = {}
         self._arriving: dict[PeerId, dict[FragmentId, StoredDelta]] = {}
-        # The slices on disk by name; None for a participant that is known to have none.
+        # The stored slice of each participant by name, or None if it is known to have none.
         self._stored: dict[str, StoredSlice | None] = {}
-        self._written: set[Digest] = (
-            set()
-        )  # the packets that were in use at the last sweep or since
+        # The packets that were in use at the last sweep, or were written since.
+        self._written: set[Digest] = set()
         self._has_swept = False
 
     def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> bool:
@@ -70,7 +71,7 @@ class SyncInboxes(Inboxes):
         for name in list(state.participants):
             await self._load(name)
             await self._delete_if_outdated(name)
-        # Deleting comes first, since it may make room on a full disk.
+        # Delete before writing, since this may free space on a full disk.
         await self._delete_unused_packets()
         for sender in list(self._unwritten):
             await self._write_packets(sender)
@@ -86,7 +87,7 @@ class SyncInboxes(Inboxes):
         senders = roster.senders(state, fragment.id) if roster.is_complete(state, slices) else ()
         names = {peer: state.members[peer].name for peer in senders}
         stored = {}
-        # By name, so that the rounding of their sum does not depend on the peers' keys.
+        # Sort by name, so that floating-point rounding in the sum is independent of peer keys.
         for peer in sorted(names, key=names.__getitem__):
             for delta in slices[peer].deltas:
                 if delta.header.fragment == fragment.id:
@@ -105,7 +106,7 @@ class SyncInboxes(Inboxes):
         return RoundDeltas(deltas, bounds)
 
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
-        """Does nothing: a damaged delta counts as an empty one, so that its round closes."""
+        """Does nothing. A corrupt delta is merged as zeros, so that its round can complete."""
 
     def follow(self, now: float) -> None:
         for sender, deltas in self._arriving.items():
@@ -134,12 +135,15 @@ class SyncInboxes(Inboxes):
         return trainer.is_live and trainer.process != stored.deltas[0].header.delta_id.process
 
     def _is_valid(self, name: str, stored: StoredSlice) -> bool:
-        """A peer that comes back with other rows or more experts has to deliver again."""
+        """Returns whether a stored slice is complete and can still be merged.
+
+        A slice becomes invalid if its peer rejoins with a different data size or more experts.
+        """
         state = self._view.state
         participant = state.participants.get(name)
         if participant is None or participant.data_size != stored.data_size:
             return False
-        # A slice is one batch, and its fragments move together. So one delta stands for all.
+        # A slice's deltas are encoded and committed together, so checking one of them suffices.
         counts = self._counts(stored.peer, stored.deltas[0].header)
         fragments = {delta.header.fragment for delta in stored.deltas}
         return counts and roster.is_whole_slice(state, stored.peer, fragments)
@@ -167,7 +171,8 @@ class SyncInboxes(Inboxes):
 
     async def _delete_unused_packets(self) -> None:
         view = self._view
-        # Until the service has answered, the log may lack a participant whose slice is stored.
+        # Until the service responds, the local log may be missing a participant whose slice is
+        # stored.
         if not view.peers or view.state.participants.keys() - self._stored.keys():
             return
         deltas = [delta for each in self._arriving.values() for delta in each.values()]

@@ -1,4 +1,4 @@
-"""The host's part in a round: an update counts once the host has checked and stored it."""
+"""Validates and stores updates at the host, which must happen before they can be committed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class _CheckJob:
 
 
 class UpdateChecker:
-    """Checks the updates of all reducers, the host's own too, and reports them to the service.
+    """Validates the updates of all reducers, including the host, and reports them to the service.
 
     Attributes:
         optimizer_states: The outer optimizer's state after each of the recent updates.
@@ -48,15 +48,15 @@ class UpdateChecker:
     async def accept(
         self, updates: Sequence[ProposedUpdate], states: Mapping[FragmentId, Digest] = {}
     ) -> None:
-        """Stores and reports updates. Those that other updates have overtaken are dropped.
+        """Validates, stores and reports updates. Updates based on outdated weights are dropped.
 
         Args:
-            updates: At most one for each fragment.
+            updates: The proposed updates, at most one per fragment.
             states: See `MergeResult.optimizer_state`.
 
         Raises:
-            RejectedPayload: An update is damaged, not finite, or over its limit.
-            Unreachable: The host lacks the weights that they start from.
+            RejectedPayload: An update is corrupt, is not finite, or exceeds its norm limit.
+            Unreachable: The host does not have the weights that the updates are based on.
             OSError: The disk is full.
         """
         await self._wait_for_weights([report for report, _ in updates])
@@ -86,21 +86,24 @@ class UpdateChecker:
             self._session.send(report)
 
     def resend(self) -> None:
-        """Repeats on a new stream the reports that may still count."""
+        """Resends the reports of uncommitted updates after a reconnect."""
         for report in self.open_reports():
             self._session.send(report)
 
     def open_reports(self) -> list[UpdateReport]:
-        """Returns the reports of the stored updates that the log may yet take."""
+        """Returns the reports of the stored updates that can still be committed."""
         state = self._view.state
         return [
             each for each in self._reports if validation.starts_from_newest_weights(state, each)
         ]
 
     async def _wait_for_weights(self, reports: Sequence[UpdateReport]) -> None:
-        """A reducer may have heard of the previous update before the host has applied it."""
+        """Waits until the host has the latest weights of the reported fragments.
+
+        A reducer may receive the previous update's log entry before the host has applied it.
+        """
         if any(report.start > self._view.state.number for report in reports):
-            raise Unreachable("the host's log lacks the entry that an update starts from")
+            raise Unreachable("the host's log does not have the entry that an update is based on")
         while not all(self._replica.is_newest(report.fragment) for report in reports):
             if self._replica.fetcher.stuck_fragments() or not self._view.is_current:
                 raise Unreachable("the host does not have the newest weights yet")
@@ -119,7 +122,7 @@ def _weights_with_states(weights: WeightTable, fragment: FragmentId) -> frozense
 def _check_and_store(
     jobs: Sequence[_CheckJob], blobs: BlobStore, num_threads: int
 ) -> list[tuple[UpdateReport, CheckedUpdate]]:
-    """Measures each update, computes the weights after it, and syncs it to disk. Blocks."""
+    """Computes each update's magnitude and resulting weights, and syncs it to disk. Blocking."""
 
     def check(job: _CheckJob) -> tuple[UpdateReport, CheckedUpdate]:
         update_N = decode_packet(job.packet, job.store.fragment).dense()

@@ -1,1 +1,1 @@
-"""Turns a peer's training into deltas, and delivers them. Begin with `delta_sender`."""
+"""Encodes a peer's weight changes as deltas and sends them. Start reading at `delta_sender`."""

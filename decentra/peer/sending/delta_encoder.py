@@ -24,7 +24,7 @@ from decentra.protocol.messages import DeltaId
 
 @dataclass
 class DeltaEncoder:
-    """Gives trackers their next deltas. `delta_id` is that of the newest batch."""
+    """Encodes the next delta of each fragment. `delta_id` is the id of the latest batch."""
 
     delta_id: DeltaId
     weights: WeightTable
@@ -32,17 +32,19 @@ class DeltaEncoder:
     ports: Ports
     view: RunView
     guard: FiniteGuard
-    _num_checked_tokens: int = 0  # the trainer's tokens when its weights were last known finite
+    _num_checked_tokens: int = 0  # token count when the weights were last known to be finite
 
     async def encode(self, fragments: Sequence[FragmentId], is_last: Callable[[], bool]) -> bool:
-        """Encodes a batch.
+        """Encodes one delta for each of the given fragments, and stores it in their trackers.
 
         Args:
-            fragments: They have no delta in flight.
-            is_last: Says at the time of the snapshot whether no further delta follows.
+            fragments: The fragments to encode. None of them may have a delta in flight.
+            is_last: Returns whether these are the final deltas. It is called when the live weights
+                are copied.
 
         Returns:
-            False if the live weights were unusable, and the trainer has got the run's instead.
+            True on success. False if the live weights were not finite, in which case they have been
+                reset to the committed weights.
         """
         number = self.delta_id.sequence_number + 1
         self.delta_id = replace(self.delta_id, sequence_number=number)
@@ -54,7 +56,7 @@ class DeltaEncoder:
             try:
                 await self._encode(fragments, is_last=is_last())
             except TrainingError as error:
-                reason = f"{error}: it goes on from the run's weights"
+                reason = f"{error}: training continues from the run's weights"
                 report_failure(self.ports.events, "encode", reason)
                 return False
             self._num_checked_tokens = num_tokens
@@ -71,7 +73,8 @@ class DeltaEncoder:
 
     async def _encode(self, fragments: Sequence[FragmentId], *, is_last: bool) -> None:
         trainer = self.trainer_sync.trainer
-        # Read these before any wait: the trainer goes on, and the copy lacks its later steps.
+        # Read the counts before any await: the trainer keeps running, and the copied weights do not
+        # include its later steps.
         progress = {fragment: trainer.progress_of(fragment) for fragment in fragments}
         num_steps = trainer.totals.num_steps
         async with self.weights.lock:
@@ -123,7 +126,7 @@ class _EncodeJob:
 
 
 def _encode_deltas(jobs: Sequence[_EncodeJob], memory: SharedMemory) -> list[DeltaTracker]:
-    """Returns the trackers with their new deltas. Blocks."""
+    """Encodes the deltas and returns the updated trackers. Blocking."""
     for job in jobs:
         live_N = memory.live(job.tracker.fragment.id)
         job.tracker.encode(

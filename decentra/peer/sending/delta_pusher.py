@@ -1,7 +1,8 @@
-"""Delivers this peer's deltas to their reducers.
+"""Sends this peer's deltas to the reducers, which are the peers that merge them.
 
-A delta is offered until this peer has applied its update, always with the same bytes. So nothing is
-lost when a reducer or the service restarts, and nothing counts twice.
+A delta is retained for retransmission until this peer has applied the update that includes it.
+Retransmissions contain the same bytes. As a result, no delta is lost or merged twice when a reducer
+or the service restarts.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader, PutDeltas
 from decentra.runtime.system import EventSink
 
-MAX_CONCURRENT_PUSHES = 8  # a slow link carries only a few at a time
-# A reducer gets this many times as long as has passed since a delta's first upload began. So one
-# that merges for an hour gets a few copies of it, and not one every minute.
+MAX_CONCURRENT_PUSHES = 8  # a slow link supports only a few concurrent uploads
+# Retransmission backoff: the timeout is this multiple of the time since the delta's first upload
+# began. A reducer that merges for an hour thus receives a few copies, not one per minute.
 PATIENCE_FACTOR = 4
 
 
 class OutgoingDelta(NamedTuple):
-    """A delta as it is sent. An empty packet says that this peer trained nothing."""
+    """A delta ready to send. An empty packet means that this peer did not train the fragment."""
 
     header: DeltaHeader
     packet: bytes
@@ -39,20 +40,20 @@ class OutgoingDelta(NamedTuple):
 
 @dataclass(frozen=True)
 class _Receipt:
-    """One process of a reducer has received the delta with this delta id."""
+    """A record that a specific process of a reducer has received a delta."""
 
     delta_id: DeltaId
     reducer: PeerId
     reducer_process: str
     first_sent_at: float
-    expires_at: float  # after this, the reducer seems to have forgotten the delta
+    expires_at: float  # after this time, assume that the reducer has lost the delta
 
 
 class DeltaPusher:
-    """Sends each reducer the deltas that it lacks, in one request at a time.
+    """Sends pending deltas to their reducers, with at most one request per reducer at a time.
 
     Attributes:
-        changed: Is set when a request has ended or a receipt has expired.
+        changed: A signal that is set when a request finishes or a receipt expires.
         trained_fraction: See `DeltaHeader`.
     """
 
@@ -74,14 +75,14 @@ class DeltaPusher:
         self._events = events
         self._busy_reducers: set[PeerId] = set()
         self._receipts: dict[FragmentId, _Receipt] = {}
-        self._untrained: dict[FragmentId, DeltaId] = {}  # which their reducers do not know yet
+        self._untrained: dict[FragmentId, DeltaId] = {}  # not yet reported to their reducers
 
     def announce_untrained(self, fragment: FragmentId, delta_id: DeltaId) -> None:
-        """Queues a note for a fragment's reducer that no delta comes, so that it does not wait."""
+        """Queues an empty delta, so that the fragment's reducer does not wait for this peer."""
         self._untrained[fragment] = delta_id
 
     def push(self, fragments: Iterable[FragmentId], tasks: asyncio.TaskGroup) -> None:
-        """Starts requests to the idle reducers of these fragments, with all that they lack."""
+        """Starts sending the pending deltas of these fragments to reducers that are not busy."""
         by_reducer: dict[PeerId, list[OutgoingDelta]] = {}
         for fragment in fragments:
             reducer = self._view.reducer_of(fragment)
@@ -94,7 +95,7 @@ class DeltaPusher:
                 tasks.create_task(self._request(reducer, deltas))
 
     def outgoing(self, fragment: FragmentId, delta: Delta) -> OutgoingDelta:
-        """Returns a delta as it is offered in the current term."""
+        """Returns the header and packet for sending a delta in the host's current term."""
         delta_id = replace(delta.delta_id, term_id=self._view.state.term.id)
         header = DeltaHeader(
             fragment,
@@ -106,7 +107,10 @@ class DeltaPusher:
         return OutgoingDelta(header, delta.packet)
 
     def _next_for(self, fragment: FragmentId, reducer: PeerId) -> OutgoingDelta | None:
-        """Returns what a fragment's reducer lacks, and notices if it sits on a delta."""
+        """Returns the delta to send to a fragment's reducer, or None if there is nothing to send.
+
+        In an asynchronous run, this also reports a reducer that has not merged the delta in time.
+        """
         delta = self._trainer_sync.trackers[fragment].delta
         if delta is None:
             if fragment not in self._untrained:
@@ -117,14 +121,14 @@ class DeltaPusher:
         state = self._view.state
         newest = state.newest_delta(self._view.me, fragment)
         if not validation.is_open(state, fragment, delta.delta_id, newest):
-            return None  # its update is on the way here
+            return None  # already in the log; this peer has yet to apply the update
         receipt = self._receipts.get(fragment)
         if receipt is None or not self._covers(receipt, outgoing, reducer):
             return outgoing
         if loop_time() < receipt.expires_at:
             self.changed.set_at(receipt.expires_at)
             return None
-        if state.manifest.is_sync:  # its round may be open for days
+        if state.manifest.is_sync:  # a synchronous round may stay open for days
             if self._view.peer(self._view.me).name in self._view.swarm.clock.awaited:
                 return outgoing
             self._receipts[fragment] = replace(receipt, first_sent_at=loop_time())
@@ -140,7 +144,7 @@ class DeltaPusher:
         )
 
     def _avoid(self, reducer: PeerId) -> None:
-        """Tells the service, which gives the reducer's fragments to the host."""
+        """Reports a failed reducer to the service, which reassigns its fragments to the host."""
         self._view.backoff.add(reducer, loop_time())
         self._session.is_heartbeat_due.set()
 
@@ -151,7 +155,7 @@ class DeltaPusher:
             await self._deliver(reducer, deltas)
             for outgoing in deltas:
                 self._note_receipt(outgoing, reducer, process, began)
-        except Refused as error:  # its view of the run is a moment behind
+        except Refused as error:  # the reducer's view of the run is slightly behind
             self._events.emit("offer-refused", reason=describe_error(error))
             await asyncio.sleep(timing.RETRY_S)
         except TRANSIENT_ERRORS as error:
@@ -184,4 +188,4 @@ class DeltaPusher:
             return
         for header, packet in deltas:
             if not self._own_inboxes.receive(reducer, header, packet, loop_time()):
-                raise Refused(f"the delta of {header.fragment} does not count")
+                raise Refused(f"the delta of {header.fragment} cannot be merged")

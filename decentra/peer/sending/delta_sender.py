@@ -1,6 +1,7 @@
-"""Turns this peer's training into deltas, in an async run.
+"""Encodes and sends this peer's weight changes (deltas) in an asynchronous run.
 
-`DeltaSchedule` says when, `DeltaEncoder` encodes them, and `DeltaPusher` delivers them.
+`DeltaSchedule` decides when to encode, `DeltaEncoder` encodes the deltas, and `DeltaPusher` sends
+them.
 """
 
 from __future__ import annotations
@@ -17,23 +18,24 @@ from decentra.protocol import validation
 
 
 class DeltaSender(Sender):
-    """Encodes deltas when they are due, and has them delivered."""
+    """Encodes deltas according to the schedule, and sends them to their reducers."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self.schedule = DeltaSchedule(self._view.state.manifest, self.session, self.trainer_sync)
         self.wakeup = Signal(self.wakeup, self.schedule.timer)
-        self._is_done = asyncio.Event()  # the trainer has made its steps, or the run is stopping
+        self._is_done = asyncio.Event()  # the trainer has finished, or the run is stopping
         self._final_steps = 0  # the trainer's steps when `_is_done` was set
-        # Fragments that no token had trained, with the weights and the steps at that time.
+        # Fragments without new tokens, with their weight digest and the step count at that time.
         self._untrained: dict[FragmentId, tuple[Digest, int]] = {}
-        self._cut_off: set[FragmentId] = set()  # their last deltas after a stop left something out
+        # Fragments whose remaining progress a stopping run will not merge.
+        self._cut_off: set[FragmentId] = set()
         self._stepped_at = loop_time()
         self._trainer.watch_steps(self._on_trainer_steps)
 
     @property
     def has_sent_all(self) -> bool:
-        """Whether the trainer has made its steps, and the log has all that it will take of them."""
+        """Whether the trainer has finished, and all progress that the run accepts is merged."""
         trackers = self.trainer_sync.trackers
         if not self._final_steps or not trackers:
             return False
@@ -41,7 +43,11 @@ class DeltaSender(Sender):
 
     @property
     def tokens_per_s(self) -> float:
-        """The trainer's speed. It falls while a step is overdue, so a hung trainer sets no pace."""
+        """The trainer's throughput in tokens per second.
+
+        The value decays while a step is overdue, so that a hung trainer does not set the run's
+        pace.
+        """
         totals = self._trainer.totals
         step_s = loop_time() - self._stepped_at
         if not totals.num_steps or step_s <= 0:
@@ -74,7 +80,7 @@ class DeltaSender(Sender):
         return tracker.is_complete and tracker.num_steps >= self._final_steps
 
     async def step(self, pushes: asyncio.TaskGroup) -> bool:
-        """Encodes the deltas that are due, and starts to deliver all that reducers lack."""
+        """Encodes the next batch if it is due, and starts sending all pending deltas."""
         trainer = self._trainer
         view = self._view
         now = loop_time()
@@ -93,14 +99,14 @@ class DeltaSender(Sender):
         return False
 
     def _cut_off_unmerged(self) -> None:
-        """Gives up the progress for which a run that is stopping takes no further delta."""
+        """Abandons unmerged progress for which a stopping run accepts no more deltas."""
         view = self._view
         for fragment, tracker in self.trainer_sync.trackers.items():
             has_left = validation.has_deltas_left(view.state.newest_delta(view.me, fragment))
             if has_left or tracker.delta is not None or self._is_merged(fragment):
                 continue
             if not self._cut_off:
-                reason = "the run is ending, and takes only a part of this peer's last steps"
+                reason = "the run is ending, so only part of this peer's last steps is merged"
                 report_failure(self.ports.events, "sending the last deltas", reason)
             self._cut_off.add(fragment)
 
@@ -133,7 +139,7 @@ class DeltaSender(Sender):
         for fragment in fragments:
             tracker = self.trainer_sync.trackers.get(fragment)
             if tracker is None:
-                continue  # the expert has moved to another peer meanwhile
+                continue  # the expert was reassigned to another peer in the meantime
             if tracker.delta is not None:
                 encoded.append(fragment)
                 continue

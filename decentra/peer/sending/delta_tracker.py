@@ -1,37 +1,37 @@
-"""Makes sure that all the training that a peer keeps enters the shared model once. No I/O.
+"""Tracks a peer's deltas, so that its local progress is merged exactly once. No I/O.
 
-W is the committed weights, which are equal at all peers, and z is the live weights that this peer
-trains. u is the update in a log entry. d is this peer's delta, of which at most one per fragment
-is in flight. An entry changes them like this:
+Let W be the committed weights, which are identical at all peers, and z the live weights that this
+peer trains. Let u be the update in a log entry, and d this peer's delta (z - W, compressed). At
+most one delta per fragment is in flight. A log entry changes W and z as follows:
 
-| the entry | W | z |
+| the update | W | z |
 |---|---|---|
-| has the delta | W + u | z + u - d |
-| has the share s of it, since the update was shortened | W + u | z + u - s d |
-| moves the fragment without it | W + u | z + u |
+| includes the delta | W + u | z + u - d |
+| includes the delta, but was clipped by a factor s | W + u | z + u - s d |
+| does not include the delta | W + u | z + u |
 
-`log.fate` tells these cases apart from the state after an entry, so a peer that skips entries
-comes to the same result. A delta keeps its sequence number and its bytes, also after a rollback
-that keeps progress: a later term may start from a log that has merged it, and the peer must
-recognise it then.
+`log.fate` distinguishes these cases using only the state after an entry, so a peer that skips
+entries reaches the same result. A delta keeps its sequence number and its bytes, even after a
+rollback that preserves local progress. A restarted or new host may start from a log in which the
+delta was already merged, and the peer must be able to recognise it there.
 
-What a codec leaves out of a delta stays in z, so it is part of the next delta. This is error
+The compression error of a delta stays in z, so it becomes part of the next delta. This is error
 feedback (arXiv 1901.09847) without a separate buffer.
 
-In long rounds a sparse codec leaves out so much that the peers' z drift apart. So runs from scratch
-discard some of it on purpose, as SparseLoCo does (arXiv 2508.15706, algorithm 1). With b as
-1 - `codec.error_decay`:
+With many local steps, the compression error of a sparse codec is so large that the peers' live
+weights drift apart. Pretraining runs therefore decay the error, as SparseLoCo does (arXiv
+2508.15706, algorithm 1). With b = 1 - `codec.error_decay`:
 
 | when | z |
 |---|---|
 | the delta is encoded | W + b (z - W) |
-| an entry has the share s of it | z + u - b s d, where u is not zero; elsewhere z |
+| an update includes it, scaled by s | z + u - b s d where u is nonzero; z elsewhere |
 
-So a value that the update's own codec has left out stays with the trainer too. A peer that skips
-entries knows only the sum of their updates, and discards a little more. A fragment's only
-trainer has nobody to drift apart from, so its b is 1.
+As a result, the trainer also keeps the values that were dropped when the update itself was
+compressed. A peer that skips entries sees only the sum of their updates, and discards slightly
+more. If a fragment has a single trainer, no drift is possible, so b is 1.
 
-Shapes: N elements of a fragment, n elements of a piece of it.
+Shapes: N is the number of elements in a fragment.
 """
 
 from __future__ import annotations
@@ -58,15 +58,17 @@ class Delta:
     """One fragment's encoded delta.
 
     Attributes:
-        packet: The bytes that are sent.
+        packet: The encoded bytes to send.
         delta_id: Identifies the delta in the log.
-        tokens: The tokens that it claims, in total or for each expert.
-        num_steps: The trainer's steps when it was encoded.
-        is_coarse: Its codec leaves out a large part of the progress, which later deltas bring.
-        sparse: The decoded packet, if it is sparse. Decoding those is slow, while a dense one
-            might need as much memory as the fragment.
-        norm: The length of the progress. It is measured only after the trainer's last step.
-        error_decay: The fraction of the unmerged work that is discarded with it.
+        tokens: The token counts reported with the delta, in total or per expert.
+        num_steps: The trainer's step count when the delta was encoded.
+        is_coarse: Whether the codec has a large compression error, which later deltas must carry.
+        sparse: The cached decoded packet, if the codec is sparse. Sparse packets are slow to
+            decode. Dense packets are not cached, because they can be as large as the fragment.
+        norm: The norm of the uncompressed delta. It is measured only after the trainer's last step,
+            and is infinite otherwise.
+        error_decay: The fraction of the unmerged progress that is discarded when this delta is
+            encoded.
     """
 
     packet: bytes
@@ -79,7 +81,7 @@ class Delta:
     error_decay: float = 0.0
 
     def decoded(self, fragment: Fragment) -> DecodedPacket:
-        """Returns the delta as its reducer sees it."""
+        """Returns the decoded delta, with the same values that the reducer decodes."""
         if self.sparse is not None:
             return self.sparse
         return decode_packet(self.packet, fragment)
@@ -87,18 +89,18 @@ class Delta:
 
 @dataclass
 class DeltaTracker:
-    """Accounts for the training of one fragment at this peer.
+    """Tracks which of this peer's progress on one fragment has been merged.
 
     A shallow copy is independent of the original.
 
     Attributes:
         fragment: The fragment's layout.
-        manifest: The run's rules.
+        manifest: The run's manifest.
         delta: The delta that is in flight.
-        counted_tokens: The trainer's tokens that are in merged deltas, or came before it had the
-            fragment.
-        num_steps: The trainer's steps whose progress is merged.
-        is_complete: The newest merged delta left nothing out.
+        counted_tokens: The trainer's tokens that are covered by merged deltas, or that were
+            processed before it began to train this fragment.
+        num_steps: The trainer's step count up to which progress has been merged.
+        is_complete: Whether the latest merged delta left no remainder to send.
     """
 
     fragment: Fragment
@@ -107,8 +109,8 @@ class DeltaTracker:
     counted_tokens: tuple[int, ...] = ()
     num_steps: int = 0
     is_complete: bool = False
-    _recent_tokens: tuple[tuple[int, ...], ...] = ()  # the last two merged deltas had these
-    _shortened_norm: float = math.inf  # the newest shortened final delta had this norm
+    _recent_tokens: tuple[tuple[int, ...], ...] = ()  # token counts of the last two merged deltas
+    _shortened_norm: float = math.inf  # norm of the latest final delta that was clipped
 
     def encode(
         self,
@@ -125,27 +127,29 @@ class DeltaTracker:
         Args:
             live_N: The trainer's weights, fp32.
             weights_N: The committed weights, fp32.
-            progress: The trainer's steps and tokens behind `live_N`.
-            delta_id: The identity of the new delta.
-            is_last: The trainer makes no further step.
-            is_only_trainer: No other peer trains the fragment at present.
+            progress: The trainer's step and token counts at the time of `live_N`.
+            delta_id: The id of the new delta.
+            is_last: Whether the trainer has made its last step.
+            is_only_trainer: Whether this peer is currently the only trainer of the fragment.
 
         Returns:
-            The delta, which is now in flight, or None if no token has trained the fragment.
+            The delta, which is now in flight. In an asynchronous run, None if the fragment has not
+                been trained on any new tokens.
 
         Raises:
             TrainingError: The live weights are not finite.
         """
         assert self.delta is None, "only one delta of a fragment is in flight at a time"
         tokens = self._new_tokens(progress, is_last=is_last)
-        if not any(tokens) and not self.manifest.is_sync:  # a round also takes empty slices
+        if not any(tokens) and not self.manifest.is_sync:  # sync rounds also need empty deltas
             self.num_steps = progress.num_steps
             self.is_complete = True
             return None
         codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last)
         is_coarse = needs_final_flush(codec, self.manifest)
         if is_coarse and not self.manifest.is_sync:
-            # The next delta has the rest of the progress, and claims the other half.
+            # Report half of the tokens now. The next delta carries the compression error and
+            # reports the other half.
             tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
 
         delta_N = torch.sub(live_N, weights_N)
@@ -163,20 +167,21 @@ class DeltaTracker:
         return self.delta
 
     def decay(self, live_N: Tensor, weights_N: Tensor) -> Tensor | None:
-        """Returns what to add to the live weights right after `encode`, fp32 [N]; None for nothing.
+        """Returns the error decay term to add to the live weights right after `encode`.
 
-        The arguments are those of `encode`.
+        The arguments are the same as for `encode`. The result is an fp32 tensor of shape [N], or
+        None if no decay applies.
         """
         if self.delta is None or not self.delta.error_decay:
             return None
         return torch.sub(weights_N, live_N).mul_(self.delta.error_decay)
 
     def merged_part(self, delta: Delta, update_N: Tensor) -> Tensor:
-        """Returns the part of the live weights that an update with all of this delta replaces.
+        """Returns the tensor to subtract from the live weights once `delta` is fully merged.
 
         Args:
             delta: This peer's delta in the update.
-            update_N: What the committed weights have moved by, fp32.
+            update_N: The change of the committed weights, fp32.
         """
         own_N = delta.decoded(self.fragment).dense()
         if not self.manifest.codec.error_decay:
@@ -188,21 +193,22 @@ class DeltaTracker:
         pairs = zip(progress.tokens, counted, strict=True)
         tokens = tuple(max(0, total - merged) for total, merged in pairs)
         if is_last and self._recent_tokens and not any(tokens) and not self.is_complete:
-            # The rest of the previous delta is still to be sent, and needs a token to count.
+            # The previous delta's remainder is still unsent. A delta needs at least one token to be
+            # merged.
             return tuple(min(1, num_tokens) for num_tokens in max(self._recent_tokens))
         return tokens
 
     def settle(
         self, fragment_state: log.FragmentState, newest: log.MergedDelta | None
     ) -> Delta | None:
-        """Updates the account after the log has moved the fragment.
+        """Updates the tracker after a log entry has changed the fragment.
 
         Args:
             fragment_state: The fragment's new state.
-            newest: This peer's newest delta of the fragment in the log.
+            newest: This peer's latest merged delta of the fragment, according to the log.
 
         Returns:
-            The delta in flight if the log now has it.
+            The in-flight delta if it has now been merged, otherwise None.
         """
         delta = self.delta
         if delta is None:
@@ -217,13 +223,13 @@ class DeltaTracker:
         return self.count(1.0 if newest is None else newest.step_fraction)
 
     def count(self, step_fraction: float) -> Delta:
-        """Returns the delta in flight, and notes that an update has this fraction of it."""
+        """Marks the in-flight delta as merged with scale `step_fraction`, and returns it."""
         delta = self.delta
         assert delta is not None
         self.delta = None
         self.num_steps = delta.num_steps
         self.is_complete = not delta.is_coarse
-        # The rest of a shortened final delta is sent again, as long as it keeps getting smaller.
+        # If a final delta was clipped, send the remainder, as long as its norm keeps decreasing.
         if step_fraction < 1 and delta.norm < self._shortened_norm:
             self.is_complete = False
             self._shortened_norm = delta.norm
@@ -235,7 +241,7 @@ class DeltaTracker:
         return delta
 
     def forget(self, progress: TrainerProgress | None = None) -> None:
-        """Drops the delta in flight, and writes off all training up to `progress` if given."""
+        """Drops the in-flight delta, and treats all training up to `progress` (if any) as done."""
         self.delta = None
         if progress is not None:
             self.counted_tokens = progress.tokens

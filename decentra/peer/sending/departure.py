@@ -1,8 +1,9 @@
-"""Decides when a peer leaves after its trainer has made all its steps.
+"""Decides when a peer leaves an asynchronous run after its trainer has finished.
 
-It leaves once the log has all its progress. If the trainer asks for it, the peer also waits until
-the others are done, so that all end with the same weights. That wait has no deadline, since an idle
-trainer looks like a slow one. The organiser's `stop` ends it, see `coordination.ending`.
+The peer leaves once all its progress has been merged. If the trainer requests it, the peer also
+waits for the other trainers to finish, so that all end with the same weights. This wait has no
+timeout, because an idle trainer cannot be distinguished from a slow one. The organiser can end it
+with `decentra stop`; see `coordination.ending`.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.runtime.system import EventSink
 
 POLL_S = timing.RETRY_S / 2
-ABSENT_HOST_S = timing.DIAL_S  # how long a peer that wants to leave waits for a host that is away
+ABSENT_HOST_S = timing.DIAL_S  # how long a departing peer waits for an unreachable host
 
 
 @dataclass(frozen=True)
 class Departure:
-    """Watches a trainer's peer until it may leave."""
+    """Polls the run's state until a peer whose trainer has finished may leave."""
 
     session: ServiceSession
     replica: Replica
@@ -37,7 +38,7 @@ class Departure:
     events: EventSink
 
     async def wait(self) -> str:
-        """Returns the reason for leaving, once it is time."""
+        """Waits until the peer may leave, and returns the reason."""
         previous_situation = (0.0, 0)
         unchanged_since = 0.0
         announced = ""
@@ -62,7 +63,7 @@ class Departure:
             await asyncio.sleep(POLL_S)
 
     def _unfinished_trainers(self) -> list[PeerView]:
-        """Returns the other trainers that are not done. They matter only once this peer is."""
+        """Returns the other unfinished trainers, or an empty list until this peer has finished."""
         if not self.sender.has_sent_all:
             return []
         view = self.session.view
@@ -70,7 +71,7 @@ class Departure:
         return [peer for peer in trainers if peer.peer != view.me and not peer.is_idle]
 
     def _patience_s(self, unfinished: Sequence[PeerView]) -> float:
-        """Returns how long this peer stays if nothing changes."""
+        """Returns how many seconds this peer waits before leaving if nothing changes."""
         is_connected = self.session.is_open
         if self.sender.has_sent_all and not self.trainer.waits_for_others:
             return 0.0
@@ -80,21 +81,21 @@ class Departure:
             return timing.EXPIRY_S
 
         state = self.session.view.state
-        is_end_near = state.is_stopping or state.progress == 1  # then it leaves with the last entry
+        is_end_near = state.is_stopping or state.progress == 1  # wait for the run's final entry
         is_done = is_connected and self.sender.has_sent_all and self.replica.is_up_to_date
         if is_end_near or not is_done or any(peer.is_live for peer in unfinished):
             return math.inf
         if unfinished:
-            return state.manifest.rounds.lease_s  # they are absent, and may come back
+            return state.manifest.rounds.lease_s  # they are offline and may reconnect
         return POLL_S
 
     def _reason(self) -> str:
         if not self.sender.has_sent_all:
-            return "the host is away, so this peer's steps since its last round were not merged"
+            return "the host is offline, so this peer's steps since its last round were not merged"
         if not self.trainer.waits_for_others:
-            return "it has done its steps"
+            return "it has finished its steps"
         if self.session.is_host_silent:
-            return "it has done its steps, and the host is away"
+            return "it has finished its steps, and the host is offline"
         return "all peers have done their steps"
 
     def _announce(self, awaited: str) -> None:
@@ -106,7 +107,10 @@ class Departure:
 
 
 def _list_names(names: Sequence[str]) -> str:
-    """Names a few peers. A crowd's list would be long, and be printed anew whenever one is done."""
+    """Returns the names as a comma-separated list, or a fixed summary if there are many.
+
+    A long list would be printed again each time one of its peers finishes.
+    """
     if len(names) > MAX_LISTED_PEERS:
         return f"more than {MAX_LISTED_PEERS} other peers"
     return ", ".join(sorted(names))

@@ -1,8 +1,8 @@
 """Pauses a trainer whose steps keep producing NaN or infinite values.
 
 The cause may be this peer's device or data, but also the run's weights or learning rate. The peer
-therefore pauses instead of exiting, and retries after a rollback or a new stage. It exits only if
-another peer stays finite on the same weights.
+therefore pauses instead of exiting, and retries after a rollback or when a new training stage
+starts. It exits only if another peer produces finite values from the same weights.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.runtime.system import EventSink
 
 MAX_DISCARDED_DELTAS = 3  # in a row; a single bad batch spoils only one delta
-# Another peer may have computed its first new delta before this peer paused, but not its second.
+# The number of new deltas that show that another peer is healthy. Its first delta may have been
+# computed before this peer paused, so a second one is required.
 NUM_NEW_DELTAS = 2
 
 PAUSED_STATE = "paused: not finite"
@@ -28,16 +29,16 @@ _LOCAL_ADVICE = (
 
 
 class FiniteGuard:
-    """Decides when a non-finite trainer pauses, retries and fails.
+    """Decides when a trainer with non-finite values pauses, retries or fails.
 
     Args:
         session: Provides the run's state, and sends a heartbeat after each change.
-        trainer_sync: The trainer.
+        trainer_sync: Provides access to the trainer.
         events: Receives the messages for the user.
 
     Attributes:
-        cause: Why the trainer is paused; empty if it is not.
-        error: Why the peer must exit; empty unless it must.
+        cause: The reason why the trainer is paused. Empty if it is not paused.
+        error: The error with which the peer must exit. Empty if there is none.
     """
 
     def __init__(
@@ -102,7 +103,7 @@ class FiniteGuard:
         self._num_discarded = 0
         if self.is_paused:
             self.cause = ""
-            self._report("the run's weights or stage have changed, so this peer trains again")
+            self._report("the run's weights or stage have changed, so this peer resumes training")
 
     def _report(self, reason: str) -> None:
         self._events.emit("finite-state", reason=reason)
@@ -116,9 +117,9 @@ class FiniteGuard:
         return any(len(deltas) > NUM_NEW_DELTAS for deltas in self._seen_deltas.values())
 
     def _have_others_trained_slices(self) -> bool:
-        """Returns whether another peer has completed the slice that this peer could not train.
+        """Returns whether another peer has completed the round that this peer could not train.
 
-        A non-finite peer delivers empty slices before it pauses, and these do not count.
+        Empty deltas are ignored, because a peer with non-finite values sends them before it pauses.
         """
         view = self._session.view
         state = view.state

@@ -1,6 +1,6 @@
 """The interface through which a sidecar paces its trainer and sends deltas.
 
-`SliceSender` implements it for sync runs, and `DeltaSender` for async ones.
+`SliceSender` implements it for synchronous runs, and `DeltaSender` for asynchronous runs.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from decentra.protocol.messages import DataSize, DeltaId
 
 @dataclass
 class Sender(ABC):
-    """The task that paces the trainer, encodes its deltas and has them delivered.
+    """The task that sets the trainer's step limit, and encodes and sends its deltas.
 
     Attributes:
         process: Identifies this process of the peer in its delta ids.
         session: The stream to the service.
         replica: The committed weights.
-        trainer_sync: The trainer and the trackers.
+        trainer_sync: Provides the trainer and the delta tracker of each fragment.
         pusher: Delivers the deltas.
         ports: The worker and the events.
-        wakeup: Is set when `step` may have work.
+        wakeup: A signal that is set when `step` may have work.
         guard: Pauses the trainer while its steps are not finite.
     """
 
@@ -54,24 +54,27 @@ class Sender(ABC):
 
     @abstractmethod
     def pace_trainer(self) -> None:
-        """Tells the trainer the run's progress, and after which step it has to wait."""
+        """Sends the trainer the run's progress, and the step after which it must pause."""
 
     @abstractmethod
     async def step(self, pushes: asyncio.TaskGroup) -> bool:
-        """Does what is due, and starts transfers in `pushes`. Returns whether to call it again."""
+        """Performs pending work, and returns whether to call it again immediately.
+
+        Uploads are started as tasks in `pushes`.
+        """
 
     @abstractmethod
     async def wait_for_departure(self) -> str:
-        """Returns the reason for leaving, once this peer should leave before the run is over."""
+        """Waits until this peer should leave before the end of the run, and returns the reason."""
 
     @property
     @abstractmethod
     def activity(self) -> str:
-        """The trainer's state, for people."""
+        """A short description of the trainer's state, for display."""
 
     @property
     def data_size(self) -> DataSize | None:
-        """The rows and steps with which this peer enrols in a sync run, once they are known."""
+        """The rows and steps that this peer declares in a synchronous run, once known."""
         return None
 
     @property
@@ -86,10 +89,10 @@ class Sender(ABC):
 
     @property
     def has_sent_all(self) -> bool:
-        """Whether the trainer is done before the run is over, and has nothing left to send."""
+        """Whether the trainer has finished before the run's end and has nothing left to send."""
         return False
 
     @property
     def has_ended_loop(self) -> bool:
-        """Whether a stop of the run has ended the trainer's loop, so that it cannot be resumed."""
+        """Whether stopping the run has ended the training loop, which then cannot be resumed."""
         return False

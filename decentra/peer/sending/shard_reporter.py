@@ -1,4 +1,4 @@
-"""Tells the averaging service how far this peer's trainer has read the run's dataset."""
+"""Reports the trainer's position in the shards of the run's dataset to the averaging service."""
 
 from __future__ import annotations
 
@@ -12,15 +12,14 @@ from decentra.protocol import timing
 from decentra.protocol.shards import SHARDS_PER_READER, ShardReport, unread_rows
 
 POLL_S = timing.TICK_S  # longer than `shard_assigner.MIN_DEAL_INTERVAL_S`
-REPORT_INTERVAL_S = (
-    timing.RETRY_S
-)  # a machine that dies leaves the rows of this time to be read again
+# If the machine crashes, the rows read since the last report are read again.
+REPORT_INTERVAL_S = timing.RETRY_S
 
 
 async def report_shards(trainer: TrainerProxy, session: ServiceSession) -> None:
-    """Tells the trainer the run's datasets, and sends its reports until the task is cancelled.
+    """Forwards the run's datasets to the trainer, and the trainer's reports to the service.
 
-    Reports are more frequent while the trainer needs a shard.
+    Runs until the task is cancelled. Reports are more frequent while the trainer needs a new shard.
     """
     sent_at = loop_time()
     while True:
@@ -31,7 +30,7 @@ async def report_shards(trainer: TrainerProxy, session: ServiceSession) -> None:
         trainer.set_stages(tuple(staged.plan for staged in state.staged))
         report = trainer.shard_report
         if report is None or report.dataset != state.dataset.id:
-            continue  # the trainer has data of its own, or does not read this dataset yet
+            continue  # the trainer uses local data, or has not switched to this dataset yet
         if _needs_shard(state.dataset, report) or loop_time() >= sent_at + REPORT_INTERVAL_S:
             sent_at = loop_time()
             session.send(report)

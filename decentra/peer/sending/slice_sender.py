@@ -1,9 +1,11 @@
-"""A trainer's side of a sync run: it trains the open round's slice, and offers one delta.
+"""Paces the trainer and sends its deltas in a synchronous run.
 
-The trainer stands still except in a slice. A slice belongs to the weights that it began with. If
-the run leaves those weights without merging it, for whatever reason, it is dropped.
+In each round, the trainer runs one slice (its local steps for that round) and sends one delta per
+fragment. Between slices, it is blocked. A slice is valid only for the weights that it started from.
+If the run's weights change without including the slice, its progress is discarded.
 
-When the run stops, a trainer that validates is let out of its wait, to score the last weights.
+When the run stops, a trainer with a validation set is unblocked once more to evaluate the final
+weights.
 """
 
 from __future__ import annotations
@@ -23,13 +25,13 @@ class _Slice:
     """A slice that the trainer has begun.
 
     Attributes:
-        round: Its round.
-        weights: The `log.digest_of_all` of the weights that it began with.
-        start: The states of the fragments at that time, and those that it trains.
-        steps: Its steps, among those of all this peer's epochs.
-        step_limit: The trainer's count of its own steps at the end of the slice.
+        round: The round that the slice belongs to.
+        weights: The `log.digest_of_all` of the weights that the slice started from.
+        start: The fragment states and the set of trained fragments at the start of the slice.
+        steps: The slice's range of steps, counted across all of this peer's epochs.
+        step_limit: The value of the trainer's own step counter at the end of the slice.
         num_missed_steps: See `Pace`.
-        is_encoded: Its delta is on offer, or merged.
+        is_encoded: Whether the slice's deltas have been encoded. They are then in flight or merged.
     """
 
     round: int
@@ -42,7 +44,7 @@ class _Slice:
 
 
 class SliceSender(Sender):
-    """Gives the trainer its slices, and has their deltas delivered."""
+    """Assigns the trainer its local steps for each round, and sends the resulting deltas."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -54,7 +56,7 @@ class SliceSender(Sender):
 
     @property
     def data_size(self) -> DataSize | None:
-        """The declared rows and steps; None in a trial, and until the trainer has said it."""
+        """The trainer's declared rows and steps. None in a trial or before they are reported."""
         totals = self._trainer.totals
         if self._is_trial is not False or totals.total_steps is None:
             return None
@@ -73,7 +75,7 @@ class SliceSender(Sender):
         return "waiting" if self._slice is None or self._slice.is_encoded else "training"
 
     def pace_trainer(self) -> None:
-        """Tells the trainer its slice. It may make steps only while that slice can still count."""
+        """Sends the trainer its current slice, and blocks it if the slice cannot be merged."""
         view = self._view
         self.guard.update()
         if self._is_trial is None and view.is_current and view.peer(view.me).name:
@@ -107,7 +109,7 @@ class SliceSender(Sender):
         self._trainer.set_step_limit(0 if self.guard.is_paused else limit)
 
     async def step(self, pushes: asyncio.TaskGroup) -> bool:
-        """Begins, encodes or offers a slice. Returns whether there may be more to do at once."""
+        """Starts, encodes or sends a slice. Returns whether to call it again immediately."""
         self.pace_trainer()
         if (self.data_size, self.has_sent_all) != self._declared:
             self._declared = (self.data_size, self.has_sent_all)
@@ -126,7 +128,7 @@ class SliceSender(Sender):
     async def wait_for_departure(self) -> str:
         while not self._trainer.is_finished or self._trainer.waits_for_others:
             if self._end_reason and not self._view.state.is_stopping:
-                return "the run had stopped, and goes on now; join again to train on"
+                return "the run was stopped and has been resumed; join again to continue training"
             await self.wakeup.next().wait()
         if self._is_trial:
             return "this was a trial before the run's first round, so no delta was sent"
@@ -152,7 +154,7 @@ class SliceSender(Sender):
     def _is_open(self, current: _Slice) -> bool:
         trackers = self.trainer_sync.trackers.values()
         if current.is_encoded and any(tracker.delta is None for tracker in trackers):
-            return False  # it was merged, although a new term may have lost that entry
+            return False  # already merged, even if a restarted host has lost that entry
         return current.round == self._view.state.open_round and current.start == self._start()
 
     async def _begin_next(self) -> bool:
@@ -163,7 +165,7 @@ class SliceSender(Sender):
         if number is None or size is None or participant.data_size is None:
             return False
         if participant.is_excused:
-            reason = "is excused, so the rounds go on without it; start it again to take part"
+            reason = "is excused, so the rounds continue without it; restart it to take part"
             self.ports.events.emit("waiting", reason=reason)
             return False
         if self._trainer.is_paused or self._end_reason or not self.replica.is_up_to_date:
@@ -183,11 +185,15 @@ class SliceSender(Sender):
         trackers = self.trainer_sync.trackers
         is_on_offer = any(tracker.delta is not None for tracker in trackers.values())
         if self._slice is not None and (is_on_offer or not self._slice.is_encoded):
-            await self._trainer.settle()  # its last step counts among the dropped ones
+            await self._trainer.settle()  # so that the step in progress is discarded too
             await self.trainer_sync.discard_progress(list(trackers))
 
     async def _encode_if_trained(self, current: _Slice) -> bool:
-        """A loop that has ended by itself delivers what it has, and then empty slices."""
+        """Encodes the slice once it is trained, and returns whether deltas were encoded.
+
+        If the training loop has ended early, the peer sends its partial progress, followed by empty
+        deltas in later rounds.
+        """
         trainer = self._trainer
         num_missing = max(0, current.step_limit - trainer.totals.num_steps)
         if num_missing and not (trainer.is_finished and trainer.waits_for_others):
@@ -199,7 +205,7 @@ class SliceSender(Sender):
         encoder.delta_id = replace(encoder.delta_id, round=current.round, start=current.weights)
         while not await encoder.encode(fragments, lambda: is_last):
             if self.guard.is_paused:
-                self._slice = None  # The round waits, so that no further rows are lost.
+                self._slice = None  # Block the round, so that no more examples are skipped.
                 return False
             self.pusher.trained_fraction = 0.0
         current.is_encoded = True

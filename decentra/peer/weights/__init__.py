@@ -1,1 +1,1 @@
-"""Makes a peer's weights follow the log. Begin with `replica`."""
+"""Keeps a peer's weights in sync with the run's log. Start reading at `replica`."""

@@ -1,6 +1,9 @@
 """The worker job that applies changes from the log to the committed and the live weights.
 
-The table in `delta_tracker` says how the live weights move. Shapes: N elements of a fragment.
+The committed weights are the result of the run's log, and the live weights are the trainer's copy.
+See the table in `delta_tracker` for how the live weights change.
+
+Shapes: N is the number of elements in a fragment.
 """
 
 from __future__ import annotations
@@ -27,14 +30,15 @@ from decentra.storage.replica_state import PendingChange
 
 @dataclass(frozen=True)
 class LiveFragment:
-    """The trainer's side of one fragment.
+    """The trainer's state for one fragment.
 
     Attributes:
-        memory: Takes the changes of the live weights. None before the trainer has started.
+        memory: The shared memory through which changes to the live weights are sent. None before
+            the trainer has started.
         tracker: A copy of the fragment's tracker, which the job changes. None if this peer does
             not train the fragment.
         progress: The trainer's steps and tokens so far.
-        packed_bits: The bits of each matrix that the trainer wants to get packed, by name.
+        packed_bits: The bit width of each matrix that the trainer wants in packed form, by name.
     """
 
     memory: SharedMemory | None
@@ -45,14 +49,15 @@ class LiveFragment:
 
 @dataclass(frozen=True)
 class ApplyJob:
-    """One change of one fragment.
+    """The inputs for applying one change to one fragment.
 
     Attributes:
-        change: What the log says.
-        payload: The update's packet, or the complete weights.
-        store: The committed weights, whose tensor is lent to the job. Empty for a new fragment.
-        state_before: The state in the log that those weights belong to.
-        live: The trainer's side. None at a storage peer.
+        change: The change, as recorded in the log.
+        payload: The encoded update, or the fragment's full weights.
+        store: The committed weights. The job has exclusive access to their tensor. Empty for a new
+            fragment.
+        state_before: The fragment's log state that corresponds to `store`.
+        live: The trainer's state for the fragment. None at a storage peer.
     """
 
     change: PendingChange
@@ -74,8 +79,8 @@ class AppliedChange:
         change: The change that was applied.
         store: The new committed weights.
         tracker: The new tracker, if this peer trains the fragment.
-        is_recovery: Complete weights replaced the earlier ones.
-        is_damaged: The weights do not match the log, and the disk could not repair them.
+        is_recovery: Whether existing weights were replaced with full weights.
+        is_damaged: Whether the weights do not match the log and could not be repaired from disk.
     """
 
     change: PendingChange
@@ -87,7 +92,7 @@ class AppliedChange:
 
 @dataclass
 class BatchResult:
-    """The results of `apply_batch`. A change that is not among the applied ones had no effect.
+    """The results of `apply_batch`. Changes that are not listed in `applied` had no effect.
 
     Attributes:
         applied: The changes that were applied.
@@ -103,9 +108,10 @@ class BatchResult:
 def apply_batch(
     jobs: Sequence[ApplyJob], is_sync: bool = False, num_threads: int = 1
 ) -> BatchResult:
-    """Applies one change to each of some fragments, and writes the due checkpoints. Blocks.
+    """Applies one change per fragment, and writes any checkpoints that are due. Blocking.
 
-    Errors are returned and not raised, because other stores have changed already.
+    Errors are returned rather than raised, because other fragments may already have been modified
+    in place.
     """
     result = BatchResult()
 
@@ -118,7 +124,8 @@ def apply_batch(
             result.disk_error = error
         return None
 
-    # Whole weights delete files, which another fragment may have too.
+    # Only updates run in parallel. Loading full weights deletes files that other fragments may also
+    # use.
     may_overlap = all(job.change.update is not None and job.live is None for job in jobs)
     result.applied = list(
         filter(None, map_in_threads(apply, jobs, num_threads if may_overlap else 1))
@@ -189,7 +196,7 @@ def _reload_live(
 
 
 def put_weights(memory: SharedMemory, store: FragmentStore, packed_bits: Mapping[str, int]) -> None:
-    """Hands committed weights to the trainer, in the form in which it only has to copy them."""
+    """Sends committed weights to the trainer, already packed if it needs them in that form."""
     fragment = store.fragment
     if packed_bits:
         memory.put("load-packed", fragment.id, pack_fragment(fragment, store.values_N, packed_bits))
@@ -198,7 +205,7 @@ def put_weights(memory: SharedMemory, store: FragmentStore, packed_bits: Mapping
 
 
 def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor) -> None:
-    """Moves the live weights like the committed ones, less this peer's own part of the update."""
+    """Adds the change of the committed weights to the live ones, minus this peer's own delta."""
     tracker = live.tracker
     assert tracker is not None, "only trained fragments have a difference"
     own_delta = tracker.settle(change.fragment_state, change.own_delta)

@@ -1,4 +1,4 @@
-"""The changes that the log has and a peer's weights still lack. No I/O, no clock."""
+"""Queues the changes in the log that a peer has not yet applied. No I/O, no clock."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ class Backlog:
         self._unsettled: set[FragmentId] = set()
 
     def newest_change(self, fragment: FragmentId, update: Digest | None = None) -> PendingChange:
-        """Returns the change to a fragment's newest weights: by an update, or else as a whole."""
+        """Returns the change that leads to a fragment's latest weights.
+
+        The change applies `update` if it is given, and loads the full weights otherwise.
+        """
         state = self._view.state
         own_delta = state.newest_delta(self._view.me, fragment)
         return PendingChange(state.fragment_states[fragment], own_delta, update)
@@ -50,7 +53,7 @@ class Backlog:
         return queue is not None and len(queue) > 0 and queue[0] == change
 
     def is_unsettled(self, fragment: FragmentId) -> bool:
-        """Returns whether a fragment's weights may come from entries that the run has lost."""
+        """Returns whether a fragment's weights may come from entries no longer in the run's log."""
         return fragment in self._unsettled
 
     def append(self, change: PendingChange) -> None:
@@ -58,11 +61,13 @@ class Backlog:
         self._queues.setdefault(change.fragment, deque()).append(change)
 
     def skip_to_newest(self, fragment: FragmentId, after: PendingChange | None = None) -> None:
-        """Replaces a fragment's pending changes with its newest complete weights.
+        """Replaces a fragment's pending changes with a download of its latest full weights.
+
+        The latest weights are used because other peers may no longer have older ones.
 
         Args:
-            fragment: The fragment's id. Other peers may no longer have its older weights.
-            after: A change that stays, and is applied first.
+            fragment: The fragment's id.
+            after: A pending change to keep and apply first.
         """
         queue = deque([self.newest_change(fragment)])
         if after is not None:
@@ -70,7 +75,7 @@ class Backlog:
         self._queues[fragment] = queue
 
     def restart(self, stale_fragments: Iterable[FragmentId]) -> None:
-        """Drops all changes after a jump in the log. The stale fragments are fetched anew."""
+        """Drops all changes after the log skipped to a snapshot, and refetches stale fragments."""
         self._queues = {}
         self._unsettled = set()
         for fragment in stale_fragments:
@@ -78,7 +83,7 @@ class Backlog:
             self.skip_to_newest(fragment)
 
     def complete(self, change: PendingChange) -> None:
-        """Removes a change that was applied. If it was replaced meanwhile, its successor stays."""
+        """Removes an applied change, unless it has been replaced in the meantime."""
         if self.is_next(change):
             self._queues[change.fragment].popleft()
             self._unsettled.discard(change.fragment)

@@ -1,7 +1,10 @@
-"""The earlier rounds whose weights a peer can compute: recent ones, and the host's checkpoints.
+"""Tracks the earlier rounds whose weights a peer can reconstruct.
 
-A checkpoint of a round copies no weights. The files that lead each fragment to that round get one
-more pin, and a blob, the index, lists them. So a reader fetches all of a round by digests.
+These are the recent rounds and, at the host, the rounds with a checkpoint.
+
+A checkpoint of a round does not copy any weights. It pins the existing files that are needed to
+reconstruct each fragment at that round, which protects them from deletion. An index blob lists
+these files, so a reader can fetch the entire round by digest.
 """
 
 from __future__ import annotations
@@ -19,13 +22,14 @@ from decentra.storage.files import BlobStore
 from decentra.storage.fragment_files import RoundIndex
 from decentra.storage.replica_state import ReplicaState
 
-NUM_RECENT_ROUNDS = 160  # more than the stored updates usually reach back
+NUM_RECENT_ROUNDS = 160  # more rounds than the stored updates usually cover
 
 
 class EarlierRounds:
-    """Knows where recent rounds ended, and takes checkpoints of some.
+    """Records the log entry at which each recent round ended, and checkpoints selected rounds.
 
-    Only the task that applies updates calls its coroutines, so no file is deleted meanwhile.
+    Only the task that applies updates may call the coroutines of this class. This ensures that no
+    file is deleted while they run.
     """
 
     def __init__(self, state: RunState, weights: WeightTable, ports: Ports) -> None:
@@ -33,12 +37,12 @@ class EarlierRounds:
         self._weights = weights
         self._ports = ports
         self._recent: dict[int, RestorePoint] = {}  # by round, oldest first
-        self._void: set[RoundCheckpoint] = set()  # their rounds were taken back
-        self._sealed_round: int | None = None  # later weights of this round do not replace its own
+        self._void: set[RoundCheckpoint] = set()  # checkpoints of rounds that were rolled back
+        self._sealed_round: int | None = None  # the recorded weights of this round are final
 
     @property
     def recent(self) -> tuple[RestorePoint, ...]:
-        """The recent rounds of the log, oldest first. This peer may lack their files."""
+        """The recent rounds of the log, oldest first. This peer may not have their files."""
         return tuple(self._recent.values())
 
     @property
@@ -47,15 +51,16 @@ class EarlierRounds:
         return tuple(sorted(self._weights.checkpoints.keys() - self._void))
 
     def follow(self, entry: log.Entry) -> None:
-        """Notes the weights after an entry that the state has applied.
+        """Updates the list of recent rounds after `entry` has been applied to the run's state.
 
-        With a dense module, a round of an async run ends when that module has its update. Without
-        one, it lasts until the next round opens. The last round of a stage or of the run includes
-        all updates up to that end.
+        In an asynchronous run, a round ends when the model's dense module is updated. If there is
+        no dense module, a round lasts until the next one opens. The last round of a stage or of the
+        run includes all updates up to the end of that stage or run.
         """
         state = self._state
         ends_stage = isinstance(entry, log.Ended) or (
-            isinstance(entry, log.Staged) and entry.start != state.resumed  # else `Ended` did
+            # On resume, `Ended` has already closed the stage.
+            isinstance(entry, log.Staged) and entry.start != state.resumed
         )
         if not (ends_stage or isinstance(entry, log.Commit | log.Rollback | log.Snapshot)):
             return
@@ -70,7 +75,8 @@ class EarlierRounds:
         last_valid = number - 1
         if isinstance(entry, log.Rollback) and not state.manifest.is_sync:
             last_valid = min(last_valid, self._round_with(point.weights))
-        # An async run never reuses the number of a round, so its milestones outlast a rollback.
+        # Async runs never reuse round numbers, so their milestones (rounds that are always kept,
+        # such as the end of a stage) survive a rollback.
         lasting = set() if state.manifest.is_sync else set(state.milestones)
         if isinstance(entry, log.Rollback):
             self._sealed_round = number
@@ -88,7 +94,11 @@ class EarlierRounds:
                 self._void.add(checkpoint)
 
     def _round_with(self, weights: Digest) -> int:
-        """An async run counts on after a rollback, so only the weights tell what it discarded."""
+        """Returns the latest known round with these weights, or the current round if none.
+
+        In an asynchronous run, round numbers keep increasing after a rollback, so only the weights
+        identify the round that was restored.
+        """
         if weights == self._state.weights_of_round(0):
             return 0
         known = [*self.recent, *(checkpoint.point for checkpoint in self.checkpoints)]
@@ -96,7 +106,7 @@ class EarlierRounds:
         return max(numbers, default=self._state.num_rounds)
 
     def stored(self) -> dict[RestorePoint, RoundIndex]:
-        """Returns the rounds that this peer can compute, each with its files."""
+        """Returns the rounds that this peer can reconstruct, each with the index of its files."""
         stored = {each.point: self._weights.checkpoints[each] for each in self.checkpoints}
         for point in self.recent:
             if index := self._index_of(point):
@@ -104,7 +114,7 @@ class EarlierRounds:
         return stored
 
     def newest_closed(self) -> tuple[RestorePoint, RoundIndex] | None:
-        """Returns the newest closed round of a sync run that this peer can compute."""
+        """Returns the latest completed round of a synchronous run that can be reconstructed."""
         stored = self.stored()
         newest = max(filter(self._state.has_round, stored), default=None)
         return None if newest is None else (newest, stored[newest])
@@ -117,7 +127,7 @@ class EarlierRounds:
     # ------------------------------------------------------------ the host's checkpoints
 
     async def load(self, saved: ReplicaState) -> None:
-        """Continues from an earlier process. A checkpoint that lacks a file is dropped."""
+        """Restores the state saved by an earlier process. Drops checkpoints with missing files."""
         self._recent = {point.round: point for point in saved.recent_rounds}
         for checkpoint in saved.checkpoints:
             index = await self._ports.compute(_pin_stored, self._ports.blobs, checkpoint.index)
@@ -127,10 +137,10 @@ class EarlierRounds:
         self._sealed_round = max((each.point.round for each in self.checkpoints), default=None)
 
     async def take_due_checkpoints(self, position: int) -> None:
-        """Takes the checkpoints that `retention` asks for, and releases the others.
+        """Creates the checkpoints that the `retention` policy requires, and releases the others.
 
         Args:
-            position: The newest entry whose weights are here.
+            position: The number of the latest log entry that this peer has applied to its weights.
 
         Raises:
             OSError: The disk is full.
@@ -146,7 +156,9 @@ class EarlierRounds:
                 await self._keep(point, self._index_of(point))
 
     async def keep_newest_closed(self) -> None:
-        """Keeps a round to go back to, in case only some fragments get newer complete weights.
+        """Checkpoints the latest completed round, as a target for a rollback.
+
+        The checkpoint is needed if newer full weights can be downloaded for only some fragments.
 
         Raises:
             OSError: The disk is full.
@@ -160,7 +172,7 @@ class EarlierRounds:
         digest = await self._ports.compute(_store_and_pin, self._ports.blobs, index)
         checkpoint = RoundCheckpoint(point, digest)
         self._weights.checkpoints[checkpoint] = index
-        if self._recent.get(point.round) != point:  # it was taken back meanwhile
+        if self._recent.get(point.round) != point:  # rolled back in the meantime
             self._void.add(checkpoint)
 
         milestones = self._state.milestones

@@ -1,4 +1,7 @@
-"""Gets the payloads of pending changes: from disk, by computing them, or from other peers."""
+"""Fetches the updates and full weights that a peer needs to catch up with the log.
+
+Each payload is read from disk, computed locally, or downloaded from another peer.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +25,13 @@ from decentra.runtime.system import EventSink
 from decentra.storage.replica_state import PendingChange
 
 MAX_FETCHES = 8
-MAX_FETCHED_BYTES = 64 << 20  # no fetch begins while this much is under way or waits to be applied
+# No new fetch starts while this many bytes are downloading or waiting to be applied.
+MAX_FETCHED_BYTES = 64 << 20
 
 
 @dataclass(frozen=True)
 class ReadyChange:
-    """A pending change with its payload: the update's packet, or the complete weights."""
+    """A pending change with its payload: the encoded update, or the full weights."""
 
     change: PendingChange
     payload: bytes
@@ -37,7 +41,7 @@ class Fetcher:
     """Fetches payloads in the background, for a few fragments at a time.
 
     Attributes:
-        changed: Is set when a fetch has ended.
+        changed: A signal that is set when a fetch finishes.
     """
 
     def __init__(
@@ -51,16 +55,16 @@ class Fetcher:
         self._events = events
         self._fetching: dict[FragmentId, PendingChange] = {}
         self._fetched: dict[FragmentId, ReadyChange] = {}
-        self._num_failures = Counter[FragmentId]()  # such fragments let the others go first
-        self._failed: dict[FragmentId, Digest] = {}  # the weights that no source has given
+        self._num_failures = Counter[FragmentId]()  # fragments with failures are fetched last
+        self._failed: dict[FragmentId, Digest] = {}  # weights that no source could provide
 
     def collect(self, tasks: asyncio.TaskGroup) -> list[ReadyChange]:
-        """Returns the next changes whose payloads are here, and starts to fetch the others."""
+        """Returns the next changes whose payloads are available, and starts fetching the others."""
         self._start_fetches(tasks)
         return sorted(self._fetched.values(), key=lambda ready: self._rank_of(ready.change))
 
     async def prefetch(self, tasks: asyncio.TaskGroup) -> bool:
-        """Starts further fetches while the replica is busy. It is a step for `run_steps`."""
+        """Starts more fetches while the replica is busy. Used as a step for `run_steps`."""
         if self._fetched:
             self._start_fetches(tasks)
         return False
@@ -83,7 +87,7 @@ class Fetcher:
         return fragment in self._fetching or fragment in self._fetched
 
     def stuck_fragments(self) -> list[FragmentId]:
-        """Returns those whose newest weights all sources have failed to give so far."""
+        """Returns the fragments whose latest weights no source has been able to provide."""
         stuck = []
         for fragment, digest in sorted(self._failed.items()):
             if any(change.digest == digest for change in self._backlog.of(fragment)):
@@ -113,7 +117,11 @@ class Fetcher:
             tasks.create_task(self._fetch(change))
 
     def _rank_of(self, change: PendingChange) -> tuple[int, int, FragmentId]:
-        """All peers fetch in one order, so a source is not busy with what its callers hold back."""
+        """Returns the sort key that determines the fetch order.
+
+        All peers use the same order, so a source fetches blobs in the order in which other peers
+        request them.
+        """
         return self._num_failures[change.fragment], change.fragment_state.entry, change.fragment
 
     def _has_room(self) -> bool:
@@ -158,7 +166,7 @@ class Fetcher:
     async def _handle_failure(
         self, change: PendingChange, error: BaseException, *, is_slow: bool
     ) -> None:
-        # A missing update is no failure yet, since the complete weights replace it.
+        # A missing update is not reported as a failure, because full weights can replace it.
         event = "operation-failed" if change.update is None else "updates-late"
         self._events.emit(event, what=f"fetching {change.fragment}", reason=describe_error(error))
         if change.update is None:
@@ -170,7 +178,10 @@ class Fetcher:
             await self._try_newest_weights(change)
 
     async def _try_newest_weights(self, failed: PendingChange) -> None:
-        """Asks peers while the host is away. If none gives them, the updates stay pending."""
+        """Tries to download the latest full weights from other peers while the host is offline.
+
+        If no peer provides them, the updates stay pending.
+        """
         fragment = failed.fragment
         newest = self._backlog.newest_change(fragment)
         if newest == failed:

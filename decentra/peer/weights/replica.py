@@ -1,12 +1,13 @@
-"""Makes this peer's weights follow the log.
+"""Keeps this peer's weights in sync with the run's log.
 
-Each fragment follows by itself, update by update, or with its complete weights if those are fewer
-bytes. A change takes this way: it is read from an entry and waits in the `Backlog`,
-the `Fetcher` gets its payload, a job from `apply` computes the new weights and moves the trainer's
-along, and the result goes into the `WeightTable`.
+Each fragment of the model is updated independently. The peer applies the logged updates one by one,
+or downloads the fragment's full weights if they are smaller than the pending updates. A change is
+read from a log entry and queued in the `Backlog`. The `Fetcher` obtains its payload, a job from
+`apply` updates the committed weights and the trainer's weights, and the result is stored in the
+`WeightTable`.
 
-The initial weights of a new adapter cost no download. So a newcomer that gets the log from its
-first entry on begins with them, and follows by the same rule.
+The initial weights of a new adapter can be computed locally. A new peer that receives the log from
+its first entry therefore starts from these weights, and catches up in the same way.
 """
 
 from __future__ import annotations
@@ -44,29 +45,31 @@ from decentra.storage.replica_state import (
     read_replica_state,
 )
 
-REQUEST_COST_BYTES = 16 << 10  # what could be sent in the time that one request takes
-MAX_SAVED_BYTES_PER_S = 50e3  # the state of a large model lists many files, and is saved less often
+REQUEST_COST_BYTES = 16 << 10  # the overhead of one request, expressed in bytes
+# Limits how often the state file is saved, since it is large for large models.
+MAX_SAVED_BYTES_PER_S = 50e3
 
 
 class Replica:
     """This peer's copy of the run's weights.
 
     Args:
-        session: Has the log.
-        weights: The table that the weights go into.
-        links: Where updates and weights come from.
+        session: Provides the log.
+        weights: The table that stores the weights.
+        links: Downloads updates and weights.
         ports: The disk, the worker and the events.
-        trainer_sync: The trainer's side. None at a storage peer.
+        trainer_sync: Passes weight changes to the trainer. None at a storage peer.
 
     Attributes:
         weights: The committed weights.
-        backlog: The changes that the log has and the weights lack.
-        fetcher: Gets the payloads of those changes.
-        earlier_rounds: The rounds that the stored files lead to.
+        backlog: The changes in the log that have not been applied yet.
+        fetcher: Fetches the payloads of those changes.
+        earlier_rounds: The rounds that can be reconstructed from the stored files.
         rescue: Keeps copies of the weights that the host has lost.
-        has_weights: This peer has had the weights of all fragments at least once.
-        progressed: Is set after a step that applied changes.
-        changed: Is also set when the log has moved, or a fetch has ended.
+        has_weights: Whether this peer has had the weights of all fragments at least once.
+        progressed: A signal that is set after a step that applied changes.
+        changed: A signal that is set with `progressed`, when the log changes, and when a fetch
+            finishes.
     """
 
     def __init__(
@@ -89,18 +92,18 @@ class Replica:
         self._state = session.view.state
         self._ports = ports
         self._trainer_sync = trainer_sync
-        self._work: FragmentProgress | None = None  # while it loads or restores
+        self._work: FragmentProgress | None = None  # set while loading or restoring weights
         self._to_verify: set[FragmentId] = set()
-        self._replayed_until = 0  # a newcomer's weights count from this entry on
+        self._replayed_until = 0  # a new peer must replay up to this entry before using its weights
         self._has_unsaved_news = False
         self._save_due_at = 0.0
         self._saved_essentials: object = None
 
-    # ------------------------------------------------------------ how far the weights are
+    # ------------------------------------------------------------ progress
 
     @property
     def position(self) -> int:
-        """The number of the newest entry whose weights are here, or 0 before the first weights."""
+        """The number of the latest fully applied log entry, or 0 until the peer has weights."""
         if not self.has_weights:
             return 0
         pending = [change for change in self.backlog.all() if change.fragment in self.weights]
@@ -138,11 +141,11 @@ class Replica:
         return tuple((fragment, digests.get(fragment, NO_DIGEST)) for fragment in stuck)
 
     def expects(self, request: GetBlob) -> bool:
-        """Returns whether this peer is about to get a blob that it does not have yet."""
+        """Returns whether this peer does not have a blob yet, but expects to receive it."""
         if request.entry > self._state.number:
             return True
         if request.fragment in self._state.fragment_states and request.fragment not in self.weights:
-            # It fetches complete weights first, which may take long.
+            # This peer first downloads the fragment's full weights, which may take a long time.
             first = self.backlog.of(request.fragment) or [
                 self.backlog.newest_change(request.fragment)
             ]
@@ -159,7 +162,10 @@ class Replica:
         return await self.weights.open_blob(request.fragment, request.digest)
 
     async def restore(self, index: RoundIndex) -> None:
-        """Stores the weights of an earlier round to serve. Raises like `WeightTable.restore`."""
+        """Reconstructs an earlier round's weights and stores them for other peers to download.
+
+        Raises the same errors as `WeightTable.restore`.
+        """
         try:
             for num_done, files in enumerate(index.fragments):
                 self._work = FragmentProgress(
@@ -170,7 +176,7 @@ class Replica:
             self._work = None
 
     def current_work(self) -> FragmentProgress | None:
-        """Returns what keeps the weights from being those of the log, for people."""
+        """Returns the progress of loading, restoring or fetching weights, for display."""
         waiting = self.backlog.next_changes()
         if self._work is not None or not waiting:
             return self._work
@@ -218,13 +224,17 @@ class Replica:
         elif is_replay:
             self._replayed_until = self._state.number
             for change in self.backlog.next_changes():
-                if not self.fetcher.can_compute(change):  # its updates were more bytes
+                # The updates are larger than the full weights.
+                if not self.fetcher.can_compute(change):
                     self.backlog.skip_to_newest(change.fragment)
         if self._trainer_sync is not None and (has_lost_commits or self._state.branch != branch):
             self._trainer_sync.is_rewinding = True
 
     def _prepare_for_lost_commits(self, continuation: Continuation) -> bool:
-        """Returns whether new entries lack commits of this peer's log, and schedules a copy."""
+        """Returns whether the new entries omit commits that are in this peer's log.
+
+        If so, this notifies the user and, where needed, schedules a backup of the current weights.
+        """
         snapshot = next((verified.entry for verified in continuation.entries), None)
         state = self._state
         if not (continuation.is_jump and isinstance(snapshot, log.Snapshot)):
@@ -233,10 +243,11 @@ class Replica:
             return False
         reason = (
             "the host went on without the newest rounds that this peer had; "
-            "this peer takes the run's weights, and keeps its unmerged work or trains it again"
+            "this peer loads the run's weights, and keeps or repeats its unmerged work"
         )
         self._ports.events.emit("log-lost", reason=reason)
-        # With a take-over, the organiser has chosen a longer history than this peer's.
+        # No backup is needed if the organiser moved the run to a new host whose history is at least
+        # as long as this peer's.
         is_take_over = snapshot.term.host != state.term.host
         is_superseded = is_take_over and snapshot.num_commits >= state.num_commits
         if self.has_weights and not (is_superseded or self._view.is_host):
@@ -246,11 +257,11 @@ class Replica:
 
     def _is_stale(self, fragment: FragmentId) -> bool:
         has_newest = self.weights.state_of(fragment) == self._state.fragment_states[fragment]
-        # A pending change may be in the worker right now, and will then move the weights.
+        # The worker may be applying a pending change right now, which will modify the weights.
         return self.backlog.has(fragment) or not has_newest
 
     def _enqueue(self, change: PendingChange) -> None:
-        """Adds a change to the backlog, or skips to the complete weights if that is faster."""
+        """Adds a change to the backlog, or skips to the full weights if that is faster."""
         if change.update is not None and self._ports.blobs.has(change.update):
             change = replace(change, is_stored=True)
         self.backlog.append(change)
@@ -267,7 +278,8 @@ class Replica:
         weight_bytes = FLOAT_BYTES * self.weights.layout[fragment].num_elements + request_bytes
         if len(downloads) <= 1 or update_bytes <= weight_bytes:
             return
-        # A download of weights goes on. If it started anew, a slow link would never finish one.
+        # Keep a running download of full weights. If it restarted after every update, it would
+        # never finish on a slow link.
         is_downloading = pending[0].update is None and self.fetcher.has_started(fragment)
         self.backlog.skip_to_newest(fragment, after=pending[0] if is_downloading else None)
 
@@ -276,19 +288,19 @@ class Replica:
             return False
         return not self.fetcher.can_compute(change) and not self._ports.blobs.has(change.digest)
 
-    # ------------------------------------------------------------ applying it
+    # ------------------------------------------------------------ applying changes
 
     async def step(self, fetches: asyncio.TaskGroup) -> bool:
-        """Applies the changes whose payloads are here, and starts to fetch the others.
+        """Applies the changes whose payloads are available, and starts fetching the others.
 
         Args:
-            fetches: Owns the tasks that fetch.
+            fetches: The task group in which fetches are started.
 
         Returns:
             Whether any change was ready.
 
         Raises:
-            OSError: The disk is full. What could not be applied is still pending.
+            OSError: The disk is full. Changes that could not be applied remain pending.
         """
         while self._to_verify:
             await self._verify(self._to_verify.pop())
@@ -311,7 +323,8 @@ class Replica:
             if self._is_save_due():
                 await self._save()
         finally:
-            # Weights may have moved before a disk error, and the next step would not say so.
+            # Signal even after a disk error: some weights may have changed, and the next step would
+            # not report them.
             if ready:
                 self.progressed.set()
         return bool(ready)
@@ -328,7 +341,7 @@ class Replica:
                 self.backlog.skip_to_newest(fragment)
 
     async def _start_training_if_complete(self) -> None:
-        """Sets `has_weights` once all fragments are here, and then lets the trainer start."""
+        """Sets `has_weights` once all fragments are available, and then starts the trainer."""
         if not self.has_weights and self._state.fragment_states and self._has_all_fragments():
             entries = [change.fragment_state.entry for change in self.backlog.next_changes()]
             self.has_weights = all(entry > self._replayed_until for entry in entries)
@@ -353,12 +366,13 @@ class Replica:
         replaces_files = any(item.change.update is None for item in ready) and self.has_weights
         if replaces_files and self._view.is_host and self._state.manifest.is_sync:
             await self.earlier_rounds.keep_newest_closed()
-        # A job changes tensors in place, so its results must arrive even if this task is cancelled.
+        # Jobs modify tensors in place, so their results must be stored even on cancellation.
         if self._trainer_sync is None:
             await uncancellable(self._apply_batch(ready))
             return
         by_fragment = {item.change.fragment: item for item in ready}
-        # Begin the exchange first and take the lock second, as the delta sender does.
+        # Begin the exchange with the trainer before acquiring the lock, in the same order as the
+        # delta sender.
         async with self._trainer_sync.trainer.exchanging(by_fragment):
             async for fragments in self._trainer_sync.batches(by_fragment):
                 batch = [by_fragment[fragment] for fragment in fragments]
@@ -403,13 +417,14 @@ class Replica:
         if applied.is_damaged:
             self._to_verify.add(state.fragment)
 
-    # ------------------------------------------------------------ from one process to the next
+    # ------------------------------------------------------------ saving and loading
 
     async def load(self, is_cancelled: Callable[[], bool]) -> None:
-        """Continues from what an earlier process left on disk. Call it before the first step.
+        """Loads the state that an earlier process saved. Call it before the first `step`.
 
         Args:
-            is_cancelled: Is asked before each fragment. If it says yes, the replica is unusable.
+            is_cancelled: Called before each fragment is loaded. If it returns True, loading stops
+                and the replica is unusable.
         """
         try:
             state = await self._ports.compute(read_replica_state, self._ports.disk)
@@ -449,7 +464,7 @@ class Replica:
             for change in pending:
                 self.backlog.append(change)
         else:
-            # Files were lost, so the pending updates start from other weights than these.
+            # Files were lost, so the pending updates do not apply to the loaded weights.
             self.backlog.skip_to_newest(files.fragment)
 
     async def close(self) -> None:
@@ -461,16 +476,19 @@ class Replica:
             report_failure(self._ports.events, "saving this peer's state", error)
 
     def _essentials(self) -> object:
-        """Returns what has to be saved at once when it changes.
+        """Returns the parts of the state whose changes must be saved immediately.
 
-        A new checkpoint deletes files that the saved state names, and a revocation or a new term
-        has to hold after a restart without the host.
+        A new checkpoint deletes files that the saved state refers to. A revocation or a new host
+        term must remain in effect after a restart, even if the host is unreachable.
         """
         checkpoints = [store.files.checkpoints for store in self.weights.values()]
         return checkpoints, len(self._state.revoked), self._state.term
 
     def _has_state_to_save(self) -> bool:
-        """Some of the first weights are worth saving only if they had to be downloaded."""
+        """Returns whether there is any state worth saving.
+
+        An incomplete set of initial weights is saved only if it had to be downloaded.
+        """
         has_initial_weights = self._view.is_host or self._state.manifest.model.has_new_adapter
         return self.has_weights or (bool(self.weights) and not has_initial_weights)
 
@@ -501,7 +519,7 @@ class Replica:
 
 
 def _write_state(ports: Ports, state: ReplicaState) -> int:
-    """Returns the size of the file."""
+    """Writes the state file, and returns its size in bytes."""
     content = state.to_bytes()
     ports.blobs.flush()
     ports.disk.replace(STATE_FILE, content)

@@ -1,8 +1,8 @@
-"""Saves this peer's weights before it follows a host whose log does not include them.
+"""Backs up this peer's weights before it follows a host whose log does not include them.
 
-That happens when the host was restored from a backup while its peers were offline. The peer still
-follows the host, because the restore may be deliberate, and only the organiser can decide to
-continue from the copy instead.
+This happens when the host was restored from a backup while its peers were offline. The peer still
+follows the host, because the restore may be deliberate. Only the organiser can decide to continue
+the run from the peer's copy instead.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MAX_COPIES = 2
 
 @dataclass
 class Rescue:
-    """Writes, bounds and deletes the copies of one peer.
+    """Writes and deletes a peer's rescued copies of its weights, keeping at most `MAX_COPIES`.
 
     Attributes:
         state: The state of the log that this peer follows.
@@ -86,7 +86,7 @@ class Rescue:
         self.copies = ranked[:MAX_COPIES]
 
     async def load(self) -> None:
-        """Finds the copies of earlier processes, and reminds the user of them."""
+        """Finds the copies that earlier processes wrote, and reports them to the user."""
         self.copies = await self.ports.compute(self.ports.rescued.find)
         for copy in self.copies:
             self._report(copy)

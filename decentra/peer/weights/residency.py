@@ -1,8 +1,9 @@
-"""Keeps the experts that a peer does not train in main memory, as far as they fit.
+"""Keeps the experts that a peer does not train in RAM if they fit, and on disk otherwise.
 
-In a large model they begin in mapped files, because a trainer's needs are known only after its
-first steps. Even a sparse update changes every page of such a file, so each round rewrites it.
-They return to files when memory gets short, as after the adoption of further experts.
+In a large model, these experts start in memory-mapped files, because the trainer's memory usage is
+known only after its first steps. Mapped files are expensive: even a sparse update touches every
+page, so each round rewrites the whole file. Experts are therefore moved to RAM when possible. They
+are moved back when memory runs low, for example after the peer is assigned more experts.
 """
 
 from __future__ import annotations
@@ -20,21 +21,22 @@ from decentra.peer.weights.weight_table import WeightTable
 from decentra.runtime.system import EventSink
 from decentra.runtime.units import format_gib
 
-# More than the reserve, so that experts make room before training has to stand still.
+# Larger than the reserve, so that experts move to disk before training has to pause for memory.
 MIN_SPARE_BYTES = 2 * RESERVE_BYTES
-# Stays free after a fragment has moved into memory. The gap keeps it from moving back and forth.
+# The memory that must remain free after a fragment moves to RAM. The gap between the two thresholds
+# prevents fragments from moving back and forth.
 AMPLE_SPARE_BYTES = 3 * RESERVE_BYTES
 STORAGE_PEER_INTERVAL_S = 5.0
 
 
 class Residency:
-    """Moves other peers' experts between memory and mapped files, and says what files cost.
+    """Moves other peers' experts between RAM and mapped files, and warns about disk writes.
 
     Args:
-        manifest: The run.
+        manifest: The run's manifest.
         weights: This peer's committed weights.
         events: Receives the notices.
-        available_bytes: Returns how much more memory this process could take now.
+        available_bytes: Returns how much more memory this process can currently allocate.
     """
 
     def __init__(
@@ -51,7 +53,10 @@ class Residency:
         self._announced_bytes = 0
 
     async def follow_free_memory(self, trainer: TrainerProxy | None) -> None:
-        """Balances after each report of the trainer, or regularly without one, until cancelled."""
+        """Calls `balance` after each memory report from the trainer, until cancelled.
+
+        A storage peer has no trainer, and calls `balance` at a fixed interval.
+        """
         while True:
             if trainer is None:
                 await asyncio.sleep(STORAGE_PEER_INTERVAL_S)
@@ -60,10 +65,12 @@ class Residency:
                 await self.balance(await trainer.next_spare_bytes())
 
     async def balance(self, spare_bytes: float = math.inf) -> None:
-        """Moves one fragment at a time, since other processes may take memory meanwhile.
+        """Moves fragments between RAM and mapped files according to the free memory.
+
+        Fragments are moved one at a time, because other processes may allocate memory in between.
 
         Args:
-            spare_bytes: The memory that the trainer leaves when it needs the most.
+            spare_bytes: The memory that remains free at the trainer's peak usage.
         """
         spare_bytes = min(spare_bytes, self._available_bytes())
         mapped_bytes = 0
@@ -83,12 +90,12 @@ class Residency:
         self._announce(mapped_bytes)
 
     def _announce(self, mapped_bytes: int) -> None:
-        """Tells the user when the mapped files have more than doubled, and when they are gone."""
+        """Notifies the user when the mapped size has more than doubled or has dropped to zero."""
         if mapped_bytes > 2 * self._announced_bytes:
             notice = (
                 f"memory is short, so {format_gib(mapped_bytes)} of other peers' experts stay on "
                 f"disk. Every round rewrites them: {describe_writes(self._manifest, mapped_bytes)}"
-                ", which wears an SSD. Close other programs, or take a machine with more memory"
+                ", which wears an SSD. Close other programs, or use a machine with more memory"
             )
         elif self._announced_bytes and not mapped_bytes:
             notice = "other peers' experts fit into memory now, so rounds no longer rewrite them"

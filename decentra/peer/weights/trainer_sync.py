@@ -1,4 +1,4 @@
-"""Hands committed weights to the trainer, and tracks which fragments it trains."""
+"""Sends the run's committed weights to the trainer, and tracks which fragments it trains."""
 
 from __future__ import annotations
 
@@ -22,14 +22,16 @@ from decentra.storage.fragment_store import FragmentStore
 
 
 class TrainerSync:
-    """The replica's side of the trainer.
+    """Keeps the trainer's live weights in sync with this peer's committed weights.
 
-    A job never gets a tracker itself. It changes a copy, which then replaces the original.
+    Worker jobs never modify a delta tracker directly. They modify a copy, which then replaces the
+    original.
 
     Attributes:
-        trainer: The training loop in the other process.
-        is_rewinding: The log has discarded the weights that the trainer still has.
-        num_rewinds: How often the trainer's weights were replaced for that reason.
+        trainer: The proxy for the training process.
+        is_rewinding: Whether the trainer still has weights that the log has discarded, for example
+            in a rollback.
+        num_rewinds: The number of times that such discarded weights were replaced.
         num_discarded_tokens: The tokens of the steps that `discard_non_finite` has dropped.
     """
 
@@ -52,12 +54,12 @@ class TrainerSync:
         return self._trackers
 
     def put_tracker(self, tracker: DeltaTracker) -> None:
-        """Takes the tracker that a job returned. Needs the lock of the weights."""
+        """Stores the tracker that a job returned. Requires `WeightTable.lock`."""
         assert self._weights.lock.locked()
         self._trackers[tracker.fragment.id] = tracker
 
     def live_fragment(self, fragment: FragmentId) -> LiveFragment:
-        """Returns what a job needs to move a fragment's live weights."""
+        """Returns the trainer state that a job needs to update a fragment's live weights."""
         return LiveFragment(
             memory=None if self.trainer.is_paused else self.trainer.memory,
             tracker=copy(self._trackers.get(fragment)),
@@ -66,7 +68,7 @@ class TrainerSync:
         )
 
     async def follow_placement(self, experts: tuple[int, ...]) -> None:
-        """Makes the trainer train these experts, and the fragments that all peers train."""
+        """Sets the trained fragments to these experts plus the fragments that all peers train."""
         if experts == self._experts:
             return
         self._experts = experts
@@ -78,9 +80,9 @@ class TrainerSync:
 
         lost = self._trackers.keys() - trained
         gained = trained - self._trackers.keys()
-        async with self._weights.lock:  # else a job could bring a lost tracker back
+        async with self._weights.lock:  # otherwise a running job could restore a deleted tracker
             for fragment in lost:
-                del self._trackers[fragment]  # its unsent progress reaches no other peer
+                del self._trackers[fragment]  # its unsent progress is discarded
         moved = sorted(fragment for fragment in lost | gained if fragment in self._weights)
         if not self.trainer.is_paused:
             await self.load(moved)  # the trainer has only a frozen copy of a gained expert
@@ -89,7 +91,7 @@ class TrainerSync:
         await self._weights.set_trained(trained)
 
     async def start_training(self) -> None:
-        """Gives a trainer that waits for its first weights all of them, and lets it train."""
+        """Sends the initial weights to the trainer and starts it, if it is still waiting."""
         trained = self.trainer.trained
         if not self.trainer.is_paused or not trained or not trained <= self._weights.keys():
             return
@@ -107,7 +109,7 @@ class TrainerSync:
             self.trainer.send_pending()
 
     async def discard_progress(self, fragments: Collection[FragmentId]) -> None:
-        """Drops what was trained since the last merged delta, and reloads the weights."""
+        """Discards the progress since the last merged delta, and reloads the committed weights."""
         async with self._weights.lock:
             for fragment in self._trackers.keys() & fragments:
                 self._trackers[fragment].forget(self.trainer.progress_of(fragment))
@@ -133,14 +135,15 @@ class TrainerSync:
         self.trainer.forget_losses()
 
     async def show_weights(self) -> None:
-        """Lends the committed weights to the trainer, which evaluates them."""
-        with suppress(DecentraError):  # the trainer is gone
+        """Provides the committed weights to the trainer for evaluation."""
+        with suppress(DecentraError):  # the trainer has exited
             await self.trainer.serve_evaluation(self._fill)
 
     async def batches(self, fragments: Iterable[FragmentId]) -> AsyncIterator[list[FragmentId]]:
-        """Yields a few fragments at a time, each time there is room for them.
+        """Yields the fragments in small batches, waiting for shared memory space before each.
 
-        So a vector that is not kept in memory takes memory only while it is in flight.
+        This way, weights that are not resident in RAM use memory only while they are being
+        transferred.
         """
         batch: list[FragmentId] = []
         num_elements = 0

@@ -1,4 +1,4 @@
-"""The committed weights of all fragments at this peer."""
+"""Holds a peer's committed weights: the result of applying the run's log to each fragment."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ from decentra.storage.fragment_store import (
     read_weights,
 )
 
-MAX_REPLAYED_ELEMENTS = 1 << 23  # in one job, unless a single update has more
+MAX_REPLAYED_ELEMENTS = 1 << 23  # per job; a job always replays at least one update
 
 
 class WeightTable(Mapping[FragmentId, FragmentStore]):
     """Maps each fragment that this peer has to its store.
 
-    Digests and entry numbers can be read at any time. The tensors are lent to one job at a time,
-    because updates are applied in place: hold `lock` from choosing the stores for a job until its
-    results are back in the table. The coroutines of this class take the lock themselves.
+    Digests and entry numbers can be read at any time. Updates are applied in place, so only one job
+    at a time may access the tensors. Hold `lock` from selecting the stores for a job until its
+    results have been written back. The coroutines of this class acquire the lock themselves.
 
     Attributes:
         layout: The model's fragments.
-        checkpoints: The files of the whole rounds that `EarlierRounds` keeps.
+        checkpoints: The file index of each round checkpoint that `EarlierRounds` keeps.
         lock: Guards the tensors, and the delta trackers that change together with them.
-        saves_memory: Memory is short, so values are recomputed or kept on disk.
+        saves_memory: Whether to save memory by recomputing values or keeping them on disk.
     """
 
     def __init__(self, layout: Layout, ports: Ports, *, is_storage_peer: bool) -> None:
@@ -74,7 +74,7 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         return {fragment: store.digest for fragment, store in self._stores.items()}
 
     def state_of(self, fragment: FragmentId) -> log.FragmentState | None:
-        """Returns the state in the log that a fragment's weights belong to, if it is known."""
+        """Returns the log state that corresponds to a fragment's weights, if it is known."""
         return self._states.get(fragment)
 
     def num_rounds(self) -> int:
@@ -91,13 +91,13 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         return FragmentStore.empty(self.layout[fragment], self._ports.blobs, options)
 
     def put(self, store: FragmentStore, state: log.FragmentState | None = None) -> None:
-        """Takes the store that a job returned, and its state in the log if that has changed."""
+        """Saves the store that a job returned and, if given, its new log state."""
         self._stores[store.fragment.id] = store
         if state is not None:
             self._states[store.fragment.id] = state
 
     def remember_check(self, fragment: FragmentId, checked: CheckedUpdate) -> None:
-        """Keeps the weights after an update, in case the log commits it. Needs the lock."""
+        """Caches the result of a validated update until it is committed. Requires `lock`."""
         assert self.lock.locked()
         self.put(replace(self[fragment], checked=checked))
 
@@ -105,19 +105,22 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         """Compares a fragment's weights with the log, and repairs them from disk if necessary.
 
         Raises:
-            IntegrityError: They cannot be repaired, and are marked as damaged.
+            IntegrityError: The weights cannot be repaired. They are marked as damaged.
         """
         async with self.lock:
             store = self[fragment]
             try:
                 self.put(await self._ports.compute(store.verify))
             except IntegrityError:
-                # With the right digest, this peer would fetch the damaged weights from itself.
+                # Clear the digest, or this peer would use its own damaged weights as the source.
                 self.put(replace(store, digest=NO_DIGEST, checked=None))
                 raise
 
     def may_map(self, fragment: FragmentId) -> bool:
-        """Returns whether a fragment has a large model's experts that this peer does not train."""
+        """Returns whether a fragment may be kept in a memory-mapped file.
+
+        This applies to the experts of a large model that this peer does not train.
+        """
         is_expert = bool(experts_of(self.layout[fragment].module))
         return self.layout.is_large and is_expert and fragment not in self._trained
 
@@ -126,7 +129,7 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         return self[fragment].options.folder is not None
 
     async def set_trained(self, trained: frozenset[FragmentId]) -> None:
-        """Keeps the fragments that this peer trains in memory from now on."""
+        """Sets the fragments that this peer trains, and moves them into memory."""
         self._trained = trained
         for fragment in sorted(trained & self._stores.keys()):
             await self.move(fragment, is_mapped=False)
@@ -143,13 +146,17 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         return [files for files in listed if files.fragment == fragment]
 
     async def read(self, fragment: FragmentId, digest: Digest) -> bytes | None:
-        """Returns the file with this digest, or else current or earlier weights of a fragment."""
+        """Returns the blob with this digest, or None if it is unavailable.
+
+        If the blob is not stored as a file, it is built from the fragment's current or earlier
+        weights.
+        """
         blob = await self._ports.compute(self._ports.blobs.read, digest)
         if blob is not None or fragment not in self:
             return blob
         if self[fragment].digest == digest:
             async with self.lock:
-                if self[fragment].digest == digest:  # an update may have had the lock first
+                if self[fragment].digest == digest:  # an update may have acquired the lock first
                     return await self._ports.compute(self[fragment].to_bytes)
         for files in (self[fragment].files, *self.checkpoints_of(fragment)):
             for way in files.ways_to(digest):
@@ -166,7 +173,7 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         return file
 
     async def restore(self, files: FragmentFiles) -> None:
-        """Computes the weights that some files lead to, and syncs them to disk without a pin.
+        """Reconstructs weights from a checkpoint and its updates, and writes them unpinned.
 
         Raises:
             IntegrityError: One of the files is missing or damaged.
@@ -178,7 +185,10 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         await self._ports.compute(_store_synced, self._ports.blobs, files.newest_weights, blob)
 
     async def _replay_in_turn(self, files: FragmentFiles) -> bytes | None:
-        """Any admitted party can ask for old weights, so they are computed one at a time."""
+        """Reconstructs earlier weights, one request at a time, and caches the latest result.
+
+        Requests are serialised because any admitted peer can ask for earlier weights.
+        """
         digest = files.newest_weights
         async with self._is_replaying:
             if not self._replayed.get(digest):
@@ -188,7 +198,8 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
     async def _replay(self, files: FragmentFiles) -> bytes | None:
         """Returns the weights after a checkpoint and its updates, or None if a file is damaged.
 
-        It needs no `lock`, and its jobs are short. So the work of a round goes on between them.
+        This does not need `lock`. The work is split into short jobs, so that the jobs of the
+        current round can run in between.
         """
         compute = self._ports.compute
         blobs = self._ports.blobs
