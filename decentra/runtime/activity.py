@@ -1,13 +1,14 @@
-"""Tells the user what a slow command is doing, so that a terminal is never silent for 10 s.
+"""Reports the progress of slow commands, so that a terminal shows a new line at least every 10 s.
 
-Code at any level names its work with `step`, which prints nothing by itself. A command wraps its
-work in `announce`, whose thread prints the innermost step with its elapsed time. So a script that
-uses decentra as a library gets such lines only from `decentra.simulate`. Both also work as
-decorators of plain functions.
+Code at any level labels its work with `step`, which prints nothing. A command wraps its work in
+`announce`, which starts a thread that prints the innermost step and its elapsed time. A script that
+uses decentra as a library therefore gets these lines only from `decentra.simulate`. `step` and
+`announce` also work as decorators of synchronous functions.
 
-A log needs no sign of life, so there the pause before a name doubles each time it is printed.
+If stderr is not a terminal, the interval doubles each time the same step name is printed, to keep
+log files short.
 
-This module imports almost nothing, because it reports on the slow imports.
+This module has almost no imports, because it reports progress while the slow imports run.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 
 LOADING_LIBRARIES = "loading libraries"
-FIRST_LINE_S = 3.0  # quicker steps are not worth a line
+FIRST_LINE_S = 3.0  # shorter steps are not printed
 MAX_SILENCE_S = 9.0
 MAX_LOG_SILENCE_S = 600.0
 POLL_S = 0.25
@@ -30,13 +31,13 @@ POLL_S = 0.25
 
 @dataclass(eq=False)
 class Step:
-    """Work in progress.
+    """A labelled piece of work that is in progress.
 
     Attributes:
-        name: Says what is being done, such as "loading the model". Empty for a pause.
-        began_at: The `time.monotonic` of its start.
-        is_announced: A line has named it.
-        progress: How far it is, such as "3 of 8 files". Empty if that is unknown.
+        name: A description of the work, such as "loading the model". Empty for a pause.
+        began_at: The start time, from `time.monotonic`.
+        is_announced: Whether the step has been printed at least once.
+        progress: A progress indicator, such as "3 of 8 files". Empty if the progress is unknown.
     """
 
     name: str
@@ -45,19 +46,20 @@ class Step:
     progress: str = ""
 
     def describe(self, now: float) -> str:
-        """Returns its name with its progress and the elapsed time."""
+        """Returns the step's name, progress and elapsed time as one line."""
         minutes, seconds = divmod(int(now - self.began_at), 60)
         elapsed = f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
         progress = f": {self.progress}" if self.progress else ""
         return f"{self.name}{progress} ({elapsed})"
 
     def is_due(self, now: float, silence_s: float, num_logged: int = 0) -> bool:
-        """Returns whether to print it.
+        """Returns whether the step should be printed now.
 
         Args:
-            now: The `time.monotonic`.
-            silence_s: The time since the last line.
-            num_logged: How often a log has had this name, also from earlier steps.
+            now: The current time, from `time.monotonic`.
+            silence_s: The time since the last line was printed.
+            num_logged: The number of times this name has been printed to a non-terminal stderr,
+                including by earlier steps with the same name.
         """
         if not self.name:
             return False
@@ -69,15 +71,15 @@ class Step:
         return is_slow and not self.is_announced
 
 
-# No lock guards these, because a forked child could inherit it while it is held.
+# These variables have no lock, because a forked child could inherit the lock while it is held.
 _steps: list[Step] = []  # the innermost is last
-_printed_at = time.monotonic()  # before the first line: about when the command started
+_printed_at = time.monotonic()  # initially the approximate start time of the command
 _is_muted = False
 
 
 @contextmanager
 def step(name: str) -> Iterator[None]:
-    """Names the work of a block. The name must not contain text from a run or a peer."""
+    """Labels the work done in a block. `name` must not contain text from a run or a peer."""
     entry = Step(name, time.monotonic())
     _steps.append(entry)
     try:
@@ -87,14 +89,14 @@ def step(name: str) -> Iterator[None]:
 
 
 def set_progress(progress: str) -> None:
-    """Says how far the innermost step is. The text must not come from a run or a peer."""
+    """Sets the innermost step's progress text, which must not come from a run or a peer."""
     current = current_step()
     if current is not None:
         current.progress = progress
 
 
 def pause() -> AbstractContextManager[None]:
-    """Prints no steps during a block, for example while the user answers a question."""
+    """Suppresses step lines within a block, for example while the user answers a question."""
     return step("")
 
 
@@ -113,18 +115,19 @@ def current_step() -> Step | None:
 
 
 def print_line(line: str) -> None:
-    """Prints a line of progress to stderr. It postpones the next line about the current step."""
+    """Prints a progress line to stderr, and postpones the next periodic line."""
     global _printed_at
     _printed_at = time.monotonic()
-    with suppress(OSError):  # In a user's script, `sys.stderr` is not one of `runtime.streams`.
+    with suppress(OSError):  # In a user's script, writes to `sys.stderr` can fail.
         print(line, file=sys.stderr, flush=True)
 
 
 @contextmanager
 def announce(name: str) -> Iterator[None]:
-    """Is a `step` during which slow steps are printed to stderr. Do not nest it.
+    """Opens a `step`, and prints slow steps to stderr while it is open. Must not be nested.
 
-    Its thread ends with the block, so the process can fork a sidecar between two such blocks.
+    The printing thread exits with the block, so the process can safely fork a sidecar between two
+    such blocks.
     """
     has_ended = threading.Event()
     thread = threading.Thread(target=_print_steps, args=(has_ended,), name="steps", daemon=True)
@@ -151,18 +154,18 @@ def _print_steps(has_ended: threading.Event) -> None:
             logged[current.name] += 1
         current.is_announced = True
         _printed_at = now
-        # `sys.stderr` has a lock, and `hub.limits` forks while this thread runs.
-        with suppress(OSError):  # a closed terminal must not end the command
+        # Bypass `sys.stderr`: it has a lock, and `hub.limits` forks while this thread runs.
+        with suppress(OSError):  # a closed terminal must not abort the command
             os.write(2, f"{current.describe(now)}\n".encode())
 
 
 def can_ask() -> bool:
-    """Returns whether a person at a terminal could answer a question."""
+    """Returns whether stdin and stderr are terminals, so that the user can be prompted."""
     return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def confirm(question: str) -> bool:
-    """Asks the user, and returns whether the answer is yes. Without a terminal it is no."""
+    """Prompts the user and returns whether the answer is yes. Returns False without a terminal."""
     if not can_ask():
         return False
     with pause():

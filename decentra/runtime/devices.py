@@ -1,6 +1,8 @@
-"""Asks torch about this machine's accelerators. No other module does, and this one decides nothing.
+"""Queries and configures this machine's accelerators through torch.
 
-Reading an accelerator starts its driver, after which a process must not fork a sidecar.
+This is the only module that queries them. It reports hardware properties, and `devices.plan` makes
+the decisions. Querying an accelerator initialises its driver, after which the process must not fork
+a sidecar.
 """
 
 from __future__ import annotations
@@ -17,31 +19,32 @@ from functools import cache
 import torch
 from torch import Tensor
 
-# Schedulers such as Slurm grant devices through these. torch counts from 0 among the granted ones.
+# Schedulers such as Slurm assign devices through these variables. torch numbers the assigned
+# devices from 0.
 VISIBILITY_VARIABLES = (
     "CUDA_VISIBLE_DEVICES",
     "HIP_VISIBLE_DEVICES",
     "ROCR_VISIBLE_DEVICES",
     "ZE_AFFINITY_MASK",
 )
-_FIRST_CUDA_WITH_BF16 = 8  # the compute capability of Ampere; older cards emulate bf16 slowly
+_FIRST_CUDA_WITH_BF16 = 8  # the compute capability of Ampere; older GPUs emulate bf16 slowly
 _FIRST_MACOS_WITH_BF16 = (14, 0)
-_CUDA_WITH_GROUPED_KERNEL = (9, 10)  # Hopper, and the data centre cards of Blackwell
+_CUDA_WITH_GROUPED_KERNEL = (9, 10)  # Hopper, and the data centre GPUs of Blackwell
 _ROCM_WITHOUT_BF16 = ("gfx8", "gfx900", "gfx906", "gfx10")  # before CDNA and RDNA 3
-# Only some backends have a type for this error.
+# Only some backends have a dedicated exception type, so the error message is matched as well.
 _OUT_OF_MEMORY_SIGNS = ("out of memory", "allocate memory", "_ALLOC_FAILED", "Invalid buffer size")
 
 
 @dataclass(frozen=True)
 class Accelerator:
-    """One GPU or the like.
+    """A GPU or similar device.
 
     Attributes:
-        device: torch's name for it, such as "cuda:1". AMD's cards are "cuda" too.
-        name: The product's name.
-        free_bytes: Its free memory.
-        has_bf16: It computes in bf16. Emulation counts only on a Mac.
-        shares_memory: Its memory is the machine's main memory, as on a Mac.
+        device: The torch device name, such as "cuda:1". AMD GPUs are also named "cuda".
+        name: The product name.
+        free_bytes: The free device memory.
+        has_bf16: Whether the device supports bf16. Emulated support counts only on a Mac.
+        shares_memory: Whether the device uses the machine's main memory, as on a Mac.
     """
 
     device: str
@@ -52,7 +55,7 @@ class Accelerator:
 
     @property
     def has_flash_attention(self) -> bool:
-        """Whether it trains without storing attention scores. Cards got that together with bf16."""
+        """Whether the device can train with flash attention, assumed for non-Apple bf16 GPUs."""
         return self.has_bf16 and not self.device.startswith("mps")
 
 
@@ -65,13 +68,13 @@ def visible_devices() -> list[str]:
 
 
 def describe_visibility() -> str:
-    """Returns the variables that limit the visible devices, as `NAME=value`; "" without any."""
+    """Returns the device visibility variables that are set, as `NAME=value`, or "" if none is."""
     names = [name for name in VISIBILITY_VARIABLES if name in os.environ]
     return " ".join(f"{name}={os.environ[name]}" for name in names)
 
 
 def narrowed_visibility(chosen: Sequence[str]) -> dict[str, str]:
-    """Returns the variable with which a child process sees only these of `visible_devices`."""
+    """Returns the environment variable that restricts a child process to the `chosen` devices."""
     name = "CUDA_VISIBLE_DEVICES"
     if chosen[0].startswith("xpu"):
         name = "ZE_AFFINITY_MASK"
@@ -85,10 +88,10 @@ def narrowed_visibility(chosen: Sequence[str]) -> dict[str, str]:
 
 
 def read_accelerator(device: str) -> Accelerator:
-    """Returns the facts of one of `visible_devices`. That takes some memory on it.
+    """Returns the properties of one of `visible_devices`. The query allocates device memory.
 
     Raises:
-        RuntimeError: Its driver fails, or another process has it for itself.
+        RuntimeError: The driver fails, or another process has exclusive use of the device.
     """
     parsed = torch.device(device)
     if parsed.type == "mps":
@@ -110,7 +113,7 @@ def read_accelerator(device: str) -> Accelerator:
 
 
 def activate(device: str) -> torch.device:
-    """Makes a device the current one, so that no library touches another, and returns it."""
+    """Sets and returns the current device, so that libraries do not use any other device."""
     parsed = torch.device(device)
     if parsed.type != "cpu" and torch.accelerator.device_count() > 1:
         torch.accelerator.set_device_index(parsed.index)
@@ -118,10 +121,11 @@ def activate(device: str) -> torch.device:
 
 
 def avoid_broken_links(device: str) -> None:
-    """Keeps NCCL from the direct links between RTX 40 cards if their driver is too old for them.
+    """Disables NCCL peer-to-peer transfers on RTX 40 GPUs whose driver is too old for them.
 
-    NCCL would hang, and accelerate refuses to train there, even on one card. `accelerate launch`
-    sets the same variables. Call it before the first collective on the device.
+    Otherwise NCCL would hang, and accelerate would refuse to train, even on a single GPU.
+    `accelerate launch` sets the same variables. Call this before the first collective on the
+    device.
     """
     if not device.startswith("cuda"):
         return
@@ -133,9 +137,9 @@ def avoid_broken_links(device: str) -> None:
 
 
 def avoid_spilling(device: str) -> None:
-    """Limits torch to a GPU's free memory under WSL2, so that a plan that is too large fails.
+    """Limits torch to the GPU's free memory under WSL2, so that oversized allocations fail.
 
-    The driver of Windows would instead go on in main memory, many times slower.
+    Without the limit, the Windows driver spills to main memory, which is many times slower.
     """
     if not device.startswith("cuda") or "microsoft" not in platform.release().lower():
         return
@@ -147,7 +151,7 @@ def avoid_spilling(device: str) -> None:
 
 @cache
 def has_grouped_kernel(device: torch.device) -> bool:
-    """Returns whether torch's grouped product of bf16 matrices is one kernel on a device."""
+    """Returns whether torch runs a grouped bf16 matmul as a single kernel on the device."""
     if device.type != "cuda" or torch.version.hip:
         return False
     major, _minor = torch.cuda.get_device_capability(device)
@@ -155,10 +159,10 @@ def has_grouped_kernel(device: torch.device) -> bool:
 
 
 def pin(on_host: Tensor, device: torch.device) -> None:
-    """Pins a tensor's memory for as long as it lives, so that a GPU can copy it by itself.
+    """Pins a tensor's memory for its lifetime, so that a GPU can copy it asynchronously.
 
-    `Tensor.pin_memory` would round the size up to a power of two. If the system refuses, this
-    warns, and copies are slower.
+    `Tensor.pin_memory` is not used because it rounds the size up to a power of two. If pinning
+    fails, this function warns, and copies are slower.
     """
     if device.type != "cuda":
         return
@@ -180,7 +184,7 @@ def _copy_stream(device: torch.device) -> torch.Stream | None:
 
 
 def copy_in_background(on_host: Tensor, device: torch.device) -> Tensor:
-    """Begins a copy that runs beside the device's kernels, where it has streams for that.
+    """Starts a copy to the device, which overlaps with compute if the device supports streams.
 
     Call `use_background_copies` before the result is read or dropped.
     """
@@ -195,14 +199,14 @@ def copy_in_background(on_host: Tensor, device: torch.device) -> Tensor:
 
 
 def use_background_copies(device: torch.device) -> None:
-    """Makes later kernels wait for the copies that have begun. The CPU does not wait."""
+    """Makes subsequent kernels wait for the pending copies. Does not block the CPU."""
     stream = _copy_stream(device)
     if stream is not None:
         torch.accelerator.current_stream(device).wait_stream(stream)
 
 
 def finish_background_copies(device: torch.device) -> None:
-    """Returns when the copies that have begun no longer read host memory."""
+    """Blocks until the pending copies have finished reading host memory."""
     stream = _copy_stream(device)
     if stream is not None:
         stream.synchronize()

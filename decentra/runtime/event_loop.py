@@ -23,17 +23,17 @@ from decentra.runtime.system import PRIVATE_DIR_MODE, EventSink, create_private_
 
 T = TypeVar("T")
 
-SLOW_EXIT_S = 1.0  # after this time, the user is told how to exit at once
+SLOW_EXIT_S = 1.0  # if shutdown takes longer, print a hint on how to exit immediately
 WANTED_POLL_S = 0.1
 _PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 
 
 class StopRequest:
-    """Asks a long-running main to leave. The first Ctrl-C or SIGTERM sets it.
+    """A request for a long-running main to shut down, set by the first Ctrl-C or SIGTERM.
 
     Attributes:
         event: Set once the request is made.
-        reason: Why it was made.
+        reason: The reason for the request.
     """
 
     def __init__(self) -> None:
@@ -42,13 +42,13 @@ class StopRequest:
         self._callback: Callable[[str], object] = lambda _reason: None
 
     def on_stop(self, leave: Callable[[str], object]) -> None:
-        """Replaces the callback that gets the reason. It runs at once if the request is made."""
+        """Replaces the callback, which receives the reason. Calls it now if already stopped."""
         self._callback = leave
         if self.event.is_set():
             leave(self.reason)
 
     def set(self, reason: str) -> None:
-        """Makes the request. Later calls do nothing."""
+        """Requests the shutdown. Subsequent calls have no effect."""
         if self.event.is_set():
             return
         self.reason = reason
@@ -57,12 +57,15 @@ class StopRequest:
 
 
 def run_main(main: Callable[[StopRequest], Awaitable[T]], *, is_sidecar: bool = False) -> T:
-    """Runs `main` like `run_once`, but a signal only asks it to stop. A second one exits.
+    """Runs `main` like `run_once`, with graceful shutdown on signals.
+
+    The first signal sets the `StopRequest`. A second signal exits the process immediately.
 
     Args:
-        main: Gets the request to stop.
-        is_sidecar: Ignore SIGTERM. systemd and Slurm send it to all processes of a peer at once,
-            and the trainer needs its sidecar for a last exchange. A sidecar ends with its trainer.
+        main: The coroutine function to run. It receives the `StopRequest`.
+        is_sidecar: Whether to ignore SIGTERM. systemd and Slurm send it to all processes of a peer
+            simultaneously, but the trainer needs its sidecar for a final exchange. The sidecar
+            exits when its trainer does.
     """
 
     async def main_with_signals() -> T:
@@ -82,21 +85,22 @@ def run_main(main: Callable[[StopRequest], Awaitable[T]], *, is_sidecar: bool = 
 
 def _on_signal(stop: StopRequest, signal_name: str) -> None:
     if stop.event.is_set():
-        os._exit(interrupts.EXIT_CODE)  # the p2p daemon ends by itself
+        os._exit(interrupts.EXIT_CODE)  # the p2p daemon exits on its own
     stop.set(signal_name)
     asyncio.get_running_loop().call_later(SLOW_EXIT_S, _explain_slow_exit)
 
 
 def _explain_slow_exit() -> None:
-    print("still leaving; Ctrl-C ends it at once", file=sys.stderr, flush=True)
+    print("still shutting down; press Ctrl-C to exit immediately", file=sys.stderr, flush=True)
 
 
 def run_once(job: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Runs a coroutine in a new event loop, and returns its result. Ctrl-C interrupts it.
 
-    Of a `TaskGroup`'s errors, it raises the first `DecentraError` or `OSError`, or else the first.
+    If a `TaskGroup` fails, this function raises the first `DecentraError` or `OSError` in the
+    exception group. If there is none, it raises the group's first exception.
     """
-    gc.freeze()  # the imported modules stay, and scanning them again and again is slow
+    gc.freeze()  # imported modules are never freed, and scanning them repeatedly is slow
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.get_loop().set_exception_handler(_handle_loop_exception)
@@ -111,7 +115,10 @@ def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, A
 
 
 def _is_abandoned_event_wait(context: dict[str, Any]) -> bool:
-    """hivemind's DHT drops tasks that wait for an event when a store is cancelled. No harm done."""
+    """Returns whether asyncio is reporting a pending `Event.wait` task that was destroyed.
+
+    hivemind's DHT leaves such tasks behind when a store is cancelled. They are harmless.
+    """
     task = context.get("task")
     if not isinstance(task, asyncio.Task):
         return False
@@ -129,7 +136,7 @@ def _error_for_user(group: BaseExceptionGroup[BaseException]) -> BaseException:
 
 
 async def run_while(is_wanted: Callable[[], bool], job: Coroutine[Any, Any, T]) -> T | None:
-    """Returns the result of a job, or cancels it and returns None once it is not wanted."""
+    """Returns the job's result, or cancels it and returns None once `is_wanted` returns False."""
     task = asyncio.create_task(job)
     try:
         while not task.done():
@@ -153,13 +160,13 @@ def run_in_background(stack: AsyncExitStack, job: Coroutine[Any, Any, None]) -> 
 def run_optional_task(
     stack: AsyncExitStack, job: Coroutine[Any, Any, None], events: EventSink
 ) -> asyncio.Task[None]:
-    """Runs a background job that the process can do without. `events` gets its failure."""
+    """Runs a non-essential background job. A failure is reported to `events`, not raised."""
 
     async def run_and_report() -> None:
         try:
             await job
         except Exception as error:  # task boundary
-            reason = f"{type(error).__name__}: {error}; it does not run again in this process"
+            reason = f"{type(error).__name__}: {error}; the task is not restarted in this process"
             name = getattr(job, "__name__", "a background job").strip("_")
             events.emit("operation-failed", what=name, reason=reason)
 
@@ -168,7 +175,7 @@ def run_optional_task(
 
 
 def die_with_parent() -> None:
-    """Makes Linux send this process SIGTERM when its parent ends in any way.
+    """Makes Linux send SIGTERM to this process when its parent exits for any reason.
 
     It may be called between fork and exec. On other systems it does nothing.
     """
@@ -179,15 +186,15 @@ def die_with_parent() -> None:
 @contextmanager
 def locked_dir(
     path: Path,
-    in_use_message: str = "another process works here; give this one another --dir",
+    in_use_message: str = "another process is running here; use a different --dir",
     wait_s: float = 0.0,
 ) -> Iterator[None]:
-    """Creates a state directory, closes it to other users, and locks it for this process.
+    """Creates a state directory, makes it private to this user, and locks it for this process.
 
     Args:
         path: The directory.
         in_use_message: The message for the user if another process holds the lock.
-        wait_s: How long that process may take to release it.
+        wait_s: How long to wait for the other process to release the lock.
 
     Raises:
         ConfigError: The directory is in use or cannot be written.
@@ -203,7 +210,8 @@ def locked_dir(
             f"{in_use_message} (state directory {path} is in use by another process)"
         ) from None
     except OSError as error:
-        # Some network disks have no locks. The service still refuses a second peer of this key.
+        # Some network file systems do not support locks. The service still rejects a second peer
+        # with the same key.
         if error.errno not in (errno.ENOLCK, errno.EOPNOTSUPP):
             raise ConfigError(
                 f"state directory {path}: {error.strerror}; choose another with --dir"

@@ -1,4 +1,7 @@
-"""The events that people see, and how each screen words them. All others are for debugging."""
+"""Defines the events that are shown to users, and their messages for trainers and for the host.
+
+Events that are not listed in `EVENTS` are logged at debug level.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,18 @@ REASON = "{reason}"
 
 @dataclass(frozen=True)
 class EventKind:
-    """How an event is shown.
+    """Describes how an event is displayed.
 
     Attributes:
-        trainer: The line for the user of a training loop. Without one, they see nothing.
-        host: The line on the host's screen. The default is the event's name and fields.
-        is_routine: Every healthy run has it, so the organiser sees nothing.
-        is_always_news: It is shown even with the same reason as the last time.
-        resolves: It ends the state that this other event reports.
+        trainer: The message template for the user of a training loop. If it is empty, the event is
+            not shown to that user.
+        host: The message template for the host's terminal. If it is empty, the event's name and
+            fields are shown.
+        is_routine: Whether the event occurs in every healthy run, and is therefore hidden from the
+            organiser.
+        is_always_news: Whether the event is shown even if it repeats an earlier reason.
+        resolves: The name of another event, whose reported condition is over once this event
+            occurs.
     """
 
     trainer: str = ""
@@ -31,10 +38,10 @@ EVENTS = {
     "bootstrap-attached": EventKind(is_routine=True, resolves="bootstrap-waiting"),
     "bootstrap-waiting": EventKind(),
     "bounded": EventKind(trainer=REASON),
-    "caught-up": EventKind(trainer="catches up with other peers while the host is away"),
+    "caught-up": EventKind(trainer="catching up from other peers while the host is offline"),
     "clock-skew": EventKind(trainer=REASON),
     "committed": EventKind(
-        host="round {number} is done; the page and 'decentra status' show the next ones",
+        host="round {number} is complete; see the page or 'decentra status' for further rounds",
         resolves="disk-full",
     ),
     "damaged-file": EventKind(),
@@ -72,21 +79,21 @@ EVENTS = {
         is_always_news=True,
     ),
     "router-state": EventKind(host=REASON, is_always_news=True),
-    "result": EventKind(host="its result is round {number}: {reason}", is_always_news=True),
+    "result": EventKind(host="the run's result is round {number}: {reason}", is_always_news=True),
     "run-over": EventKind(host="the run has ended: {reason}", is_always_news=True),
-    "run-resumed": EventKind(host="the run is resumed"),
+    "run-resumed": EventKind(host="the run has resumed"),
     "run-stopping": EventKind(host="the run is ending: {reason}", is_always_news=True),
     "service-away": EventKind(
-        trainer="the run's host does not answer; rounds resume when it is back"
+        trainer="the run's host is not responding; rounds resume when it is back"
     ),
     "service-connected": EventKind(
-        trainer="the run's host answers again", is_routine=True, resolves="service-away"
+        trainer="the run's host is responding again", is_routine=True, resolves="service-away"
     ),
     "service-fault": EventKind(),
     "service-resumed": EventKind(host="the run continues from its log"),
     "service-started": EventKind(is_routine=True),
     "service-starting": EventKind(
-        trainer="the run's host is starting; rounds go on when it has loaded its weights",
+        trainer="the run's host is starting; rounds continue once it has loaded its weights",
         is_routine=True,
     ),
     "share": EventKind(trainer=REASON, is_always_news=True),
@@ -97,16 +104,16 @@ EVENTS = {
     "through-host": EventKind(trainer=REASON),
     "training": EventKind(trainer="takes part in the run"),
     "trial": EventKind(
-        trainer="makes a trial, since it has a limit of steps before round 1: it sends no delta"
+        trainer="trial mode, because a step limit was set before round 1: no deltas are sent"
     ),
     "waiting": EventKind(trainer=REASON),
     "warning": EventKind(host="warning ({kind}): {reason}", is_always_news=True),
-    "warning-ended": EventKind(host="the warning ({kind}) has ended", is_always_news=True),
+    "warning-ended": EventKind(host="the warning ({kind}) no longer applies", is_always_news=True),
     "weights-fetched": EventKind(is_routine=True),
     "weights-rescued": EventKind(trainer=REASON, is_always_news=True),
 }
 
 
 def kind_of(event: str) -> EventKind:
-    """Returns how to show any event, also one for debugging."""
+    """Returns the display settings of an event, or the defaults for a debug event."""
     return EVENTS.get(event, EventKind())

@@ -1,8 +1,9 @@
-"""Keeps bitsandbytes from downloading compiled kernels from the Hub and running them.
+"""Prevents bitsandbytes from downloading compiled kernels from the Hub and running them.
 
-It does that through `kernels.get_kernel`: at import on CPUs with AVX512-BF16, and at first use on
-macOS 26. It has no switch for this, but uses its own code if the call fails. Other kernels are not
-affected, since a user's own script may want them. This module imports neither library by itself.
+bitsandbytes calls `kernels.get_kernel` at import on CPUs with AVX512-BF16, and at first use on
+macOS 26. It has no option to disable this, but falls back to its own code if the call fails. Other
+kernels are not blocked, because a user's script may need them. Importing this module imports
+neither library.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from typing import Any
 
 _BACKENDS_MODULE = "bitsandbytes.backends"
 _CPU_LOGGER = f"{_BACKENDS_MODULE}.cpu.ops"
-_REASON = "decentra runs no kernel of bitsandbytes from the Hub"
+_REASON = "decentra does not run bitsandbytes kernels from the Hub"
 
 
 def block_bitsandbytes_kernels() -> None:
-    """Makes all later requests for these kernels fail, whoever imports bitsandbytes."""
-    # bitsandbytes would warn, and advise to install a package that is installed.
+    """Makes all later requests for these kernels fail, wherever bitsandbytes is imported."""
+    # Suppress the warning of bitsandbytes, which recommends a package that is already installed.
     logging.getLogger(_CPU_LOGGER).addFilter(lambda record: _REASON not in record.getMessage())
     if _BACKENDS_MODULE in sys.modules:
         _guard_get_kernel()
@@ -29,7 +30,7 @@ def block_bitsandbytes_kernels() -> None:
 
 
 class _ImportWatcher:
-    """An import finder that finds nothing. It only acts just before the backends are loaded."""
+    """An import hook that installs the guard just before bitsandbytes loads its backends."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> None:
         if name == _BACKENDS_MODULE:

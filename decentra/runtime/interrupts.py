@@ -1,7 +1,7 @@
-"""Ends a command at Ctrl-C, SIGTERM or a closed terminal: it cleans up and exits with code 130.
+"""Handles Ctrl-C, SIGTERM and a closed terminal: the command cleans up and exits with code 130.
 
-This module imports almost nothing, so its handlers are in place before large libraries load. Peers
-and hosts replace them, to leave a run in order: see `event_loop.run_main`.
+This module has almost no imports, so its handlers are installed before large libraries load. Peers
+and hosts replace the handlers in order to leave a run gracefully; see `event_loop.run_main`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ SIGNAL_NAMES = {
     signal.SIGHUP: "the terminal closed",
 }
 EXIT_CODE = 130
-# After this time the process exits in any case: a library may have swallowed the interrupt, or a
-# thread may still be computing.
+# The process is forced to exit after this time, because a library may have swallowed the interrupt,
+# or a thread may still be computing.
 CLEAN_UP_S = 1.5
 
 came = False  # whether one of the signals has arrived

@@ -1,6 +1,7 @@
-"""Makes a process that torchrun started a rank of its job. torchrun describes the job in variables.
+"""Connects a process started by torchrun to the other ranks of its job.
 
-torch is imported only to connect, because a command looks at the variables before it forks.
+The job is described by torchrun's environment variables. torch is imported lazily, because commands
+read these variables before they fork.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from decentra.runtime import activity
 if TYPE_CHECKING:
     from decentra.runtime.ranks import Ranks
 
-# The private folder of a job that `decentra join` started. Its ranks meet there, not at a port.
+# The private directory of a job started by `decentra join`. The ranks rendezvous through a file in
+# this directory instead of a TCP port.
 FOLDER_VARIABLE = "DECENTRA_JOB_FOLDER"
-# Notes from the ranks to their launcher, which are files in that folder.
-FALLBACK_NOTE = "fallback"  # the number of the plan to try after memory has run out
-FALLBACK_VARIABLE = "DECENTRA_FALLBACK"  # gives that note to the next ranks
+# Ranks pass messages ("notes") to their launcher as files in that directory.
+FALLBACK_NOTE = "fallback"  # the number of the device plan to try after running out of memory
+FALLBACK_VARIABLE = "DECENTRA_FALLBACK"  # passes that number to the restarted ranks
 MEETING_POLL_S = 0.05
 DISCONNECT_TIMEOUT_S = 10.0
 
@@ -36,17 +38,17 @@ def is_rank() -> bool:
 
 
 def rank() -> int:
-    """Returns this process's number among those of all nodes."""
+    """Returns the global rank of this process."""
     return int(os.environ["RANK"]) if is_rank() else 0
 
 
 def num_ranks() -> int:
-    """Returns the number of processes on all nodes."""
+    """Returns the total number of processes across all nodes (the world size)."""
     return int(os.environ["WORLD_SIZE"]) if is_rank() else 1
 
 
 def local_rank() -> int:
-    """Returns this process's number among those of its node."""
+    """Returns the rank of this process within its node."""
     return int(os.environ.get("LOCAL_RANK", "0"))
 
 
@@ -56,21 +58,21 @@ def num_local_ranks() -> int:
 
 
 def fallback() -> int | None:
-    """Returns the plan that an earlier process of this peer named when it ran out of memory.
+    """Returns the fallback plan number requested after an out-of-memory error, or None.
 
     Raises:
-        ConfigError: The user has set the variable to something else than a number.
+        ConfigError: The environment variable is not a positive integer.
     """
     number = os.environ.get(FALLBACK_VARIABLE)
     if not number:
         return None
     if not number.isdecimal() or int(number) == 0:
-        raise ConfigError(f"{FALLBACK_VARIABLE}: expected a number from 1 on, got {number[:40]!r}")
+        raise ConfigError(f"{FALLBACK_VARIABLE}: expected a positive integer, got {number[:40]!r}")
     return int(number)
 
 
 def leave_note(name: str, text: str) -> bool:
-    """Leaves a note for the launcher of `decentra join`. Returns False if there is none."""
+    """Writes a note for the `decentra join` launcher. Returns False if there is no launcher."""
     folder = os.environ.get(FOLDER_VARIABLE)
     if folder is None:
         return False
@@ -81,20 +83,20 @@ def leave_note(name: str, text: str) -> bool:
 
 
 def read_note(folder: str, name: str) -> str | None:
-    """Returns what a rank has left in a job's folder under this name."""
+    """Returns the note with this name from a job's directory, or None if no rank wrote it."""
     path = Path(folder, name)
     return path.read_text() if path.exists() else None
 
 
 @activity.step("waiting for the other ranks")
 def connect(device: str = "auto") -> Ranks:
-    """Starts torch's default process group unless there is one, and waits for all ranks.
+    """Initialises torch's default process group if necessary, and waits for all ranks.
 
     Args:
-        device: The value of `--device`. With "cpu", no accelerator's backend is started.
+        device: The value of `--device`. With "cpu", no accelerator backend is initialised.
 
     Raises:
-        TrainingError: Another rank has ended.
+        TrainingError: Another rank has exited.
     """
     import torch
     import torch.distributed as dist
@@ -119,10 +121,10 @@ def connect(device: str = "auto") -> Ranks:
 
 
 def disconnect(timeout_s: float = DISCONNECT_TIMEOUT_S) -> None:
-    """Ends the process groups. Without that, their threads may abort the exit.
+    """Destroys the process groups, whose threads could otherwise abort the process at exit.
 
-    NCCL may wait here for the other ranks. After an error those are in a collective of the
-    training, where they stay until this process has ended. So the wait has a deadline.
+    NCCL may block here until the other ranks also disconnect. After an error, however, those ranks
+    are stuck in a training collective until this process exits, so the wait has a timeout.
     """
     import torch.distributed as dist
 
@@ -134,10 +136,11 @@ def disconnect(timeout_s: float = DISCONNECT_TIMEOUT_S) -> None:
 
 
 def _open_store() -> Any:
-    """Returns a store without keys.
+    """Returns an empty view of the rendezvous store.
 
-    torchrun keeps its store when it restarts a job, and with it the addresses of dead ranks. So
-    rank 0 chooses a prefix, and each other rank asks for it under a name that was never used.
+    torchrun reuses its store when it restarts a job, so the store may contain the addresses of dead
+    ranks. Rank 0 therefore chooses a new key prefix, and every other rank requests the prefix under
+    a unique random key.
     """
     from torch.distributed import PrefixStore, rendezvous  # type: ignore[attr-defined]
 
@@ -169,7 +172,10 @@ def _hand_out_prefix(store: Any, prefix: str) -> None:
 
 @contextmanager
 def silenced() -> Iterator[None]:
-    """Discards what Python prints in a block, which rank 0 prints too. Errors get the rank."""
+    """Discards Python's output within a block, because rank 0 prints the same lines.
+
+    The message of a `DecentraError` raised in the block is prefixed with this process's rank.
+    """
     streams = (sys.stdout, sys.stderr)
     nowhere = open(os.devnull, "w")  # noqa: SIM115  (log handlers keep it)
     sys.stdout = sys.stderr = nowhere

@@ -1,4 +1,4 @@
-"""The versions of the libraries that build and train a model. It imports none of them."""
+"""Checks the versions of the libraries that build and train a model, without importing them."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from packaging.requirements import Requirement
 
 from decentra.errors import DecentraError, VersionMismatch
 
-# These decide the names and shapes of a model's tensors, and the tokens that it is trained on.
-# A test keeps them equal to pyproject.toml. The metadata of an editable installation may be stale.
+# These libraries determine the names and shapes of a model's tensors, and its training tokens. A
+# test checks that the requirements match pyproject.toml. They are repeated here because the
+# metadata of an editable installation may be stale.
 REQUIREMENTS = (
     Requirement("transformers>=5.27,<6"),
     Requirement("peft>=0.22,<1"),
@@ -30,9 +31,9 @@ def installed_versions() -> dict[str, str]:
 
 
 def check_supported() -> None:
-    """Raises VersionMismatch if a library is outside of decentra's requirements.
+    """Raises VersionMismatch if an installed library does not meet decentra's requirements.
 
-    That happens when pip installs another package later, and replaces the library for it.
+    This can happen when pip upgrades or downgrades the library while installing another package.
     """
     installed = installed_versions()
     for requirement in REQUIREMENTS:
@@ -45,7 +46,7 @@ def check_supported() -> None:
 
 
 def describe_differences(of_run: Mapping[str, str]) -> str:
-    """Returns which libraries differ from those that a run was made with, or "" if none does."""
+    """Describes how the installed versions differ from the run's, or returns "" if they match."""
     installed = installed_versions()
     differing = [name for name in installed if of_run.get(name, installed[name]) != installed[name]]
     if not differing:
@@ -61,7 +62,7 @@ def describe_differences(of_run: Mapping[str, str]) -> str:
 
 @contextmanager
 def naming_differences(of_run: Mapping[str, str]) -> Iterator[None]:
-    """Adds `describe_differences` to the errors of a block that rebuilds a run's model."""
+    """Appends `describe_differences` to errors raised in a block that rebuilds a run's model."""
     try:
         yield
     except DecentraError as error:

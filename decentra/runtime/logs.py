@@ -1,4 +1,4 @@
-"""Turns protocol events into log lines, and filters out those that people need not see."""
+"""Formats protocol events as log lines, and filters out repeated and debug events."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from decentra.runtime.events import EVENTS, kind_of
 
 LOG_FILE = "log"
 MAX_LOG_BYTES = 5_000_000
-REMINDER_INTERVAL_S = 3600.0  # a lasting state is logged again after this time
+REMINDER_INTERVAL_S = 3600.0  # a persistent condition is logged again after this time
 MAX_REMEMBERED_LINES = 1000
 
 _SECRET_FIELDS = frozenset(
@@ -42,7 +42,7 @@ class LogEvents:
 
 
 def set_up_logging(*, is_verbose: bool, is_json: bool) -> None:
-    """Sends events to stderr. Other libraries stay quiet unless they warn.
+    """Logs events to stderr. Other libraries are logged only at WARNING level and above.
 
     Args:
         is_verbose: Also log DEBUG events and repeated lines.
@@ -76,7 +76,7 @@ def set_up_logging(*, is_verbose: bool, is_json: bool) -> None:
 
 
 def set_up_trainer_logging(file: Path) -> None:
-    """Prints only what the user of a training loop should know, and logs the events to `file`."""
+    """Prints the events that concern a training loop's user, and logs all events to `file`."""
     structlog.configure(
         processors=[LogFile(file), TrainerLogRenderer()],
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
@@ -84,13 +84,13 @@ def set_up_trainer_logging(file: Path) -> None:
 
 
 def log_to_file(file: Path, event: str, **fields: Any) -> None:
-    """Logs one event, for a process whose logging belongs to the user. It ignores a full disk."""
+    """Appends one event to `file` without changing the user's logging setup. Ignores I/O errors."""
     with suppress(OSError), closing(LogFile(file)) as log_file:
         log_file(None, "debug", {"event": event, **fields})
 
 
 def set_up_plain_logging(renderer: Callable[..., str] | None = None) -> None:
-    """Prints events as sentences, by default those of a short command such as `pull`."""
+    """Prints events as plain sentences. The default renderer suits short commands like `pull`."""
     set_up_logging(is_verbose=False, is_json=False)
     structlog.configure(processors=[RepeatFilter(), renderer or _render_plainly])
 
@@ -128,7 +128,7 @@ def _reason_of(fields: Mapping[str, Any]) -> str:
 
 
 class RepeatFilter:
-    """Drops an event whose reason differs from that of a recent one in its numbers only."""
+    """Drops an event whose reason repeats that of a recent event, ignoring any numbers in it."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -160,7 +160,7 @@ class RepeatFilter:
 
 
 class _RecoveryFilter:
-    """Logs the recovery of one fragment only, because a new peer recovers all of them."""
+    """Logs "weights-fetched" for one fragment only, because a new peer fetches all fragments."""
 
     def __init__(self) -> None:
         self._first_fragment: str | None = None
@@ -179,7 +179,7 @@ class TrainerLogRenderer:
     """Renders the events that concern a training loop's user as plain lines, without repeats."""
 
     def __init__(self) -> None:
-        # At the start it is no news that the host answers.
+        # Suppress the first "service-connected" message, which only matters after an outage.
         self._last_messages = {"service": EVENTS["service-connected"].trainer}
 
     def __call__(self, _logger: object, _level: str, fields: Mapping[str, Any]) -> str:
@@ -196,7 +196,7 @@ class TrainerLogRenderer:
 
 
 class LogFile(RotatingFileHandler):
-    """Writes every event as a JSON line. It keeps two files of `MAX_LOG_BYTES` at most."""
+    """Writes every event as a JSON line, rotating between two files of up to `MAX_LOG_BYTES`."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, maxBytes=MAX_LOG_BYTES, backupCount=1, delay=True)
@@ -208,4 +208,4 @@ class LogFile(RotatingFileHandler):
         return fields
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """Ignores the error: a full disk or a missing folder must not end the peer."""
+        """Ignores the error, because a full disk or a missing folder must not crash the peer."""

@@ -1,7 +1,7 @@
-"""The processes of a distributed job that together are one peer, and what they tell each other.
+"""Communication between the ranks of a distributed job that acts as a single peer.
 
-All of it goes through gloo and host memory, so it never waits for a device or mixes with the
-collectives of the training. Nothing is pickled.
+All communication uses gloo and host memory, so it never waits for a device or interferes with the
+training collectives. Nothing is pickled.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from torch import Tensor
 
 from decentra.errors import TrainingError
 
-# torch wants a deadline. But a rank may download, load or wait for other peers for any time, and
-# if it dies, its launcher ends the others.
+# torch requires a timeout, but a rank may take arbitrarily long to download, load or wait for other
+# peers. If a rank dies, the launcher terminates the others.
 RANK_TIMEOUT = timedelta(days=365)
 
 
 @dataclass(frozen=True)
 class Ranks:
-    """One process's view of its job. The default is a process that trains alone.
+    """One process's view of its distributed job. The defaults describe a single process.
 
-    Every method is a collective call: all ranks make it, in the same order. It raises
-    `TrainingError` if another rank has ended.
+    Every method is a collective call: all ranks must make it, in the same order. A method raises
+    `TrainingError` if another rank has exited.
     """
 
     rank: int = 0
@@ -44,9 +44,10 @@ class Ranks:
         return cls(dist.get_rank(), dist.get_world_size(), group)
 
     def disconnect(self) -> None:
-        """Ends the group of this object, which then must be dropped. It waits for no other rank.
+        """Destroys this object's process group, without waiting for the other ranks.
 
-        gloo's threads end only with the last reference, and may abort a process that exits first.
+        The caller must then release this object. gloo's threads run until the last reference is
+        gone, and may abort a process that exits earlier.
         """
         if self.group is not None and dist.is_initialized():
             dist.destroy_process_group(self.group)
@@ -75,12 +76,12 @@ class Ranks:
         return bytes(buffer)
 
     def is_true_on_any(self, claim: bool) -> bool:
-        """Returns whether the claim holds on at least one rank."""
+        """Returns whether `claim` is true on at least one rank."""
         (is_false_on_all,) = self.minimum([not claim])
         return not is_false_on_all
 
     def minimum(self, values: Sequence[int]) -> list[int]:
-        """Returns the least of all ranks' values, for each place in the sequence."""
+        """Returns the element-wise minimum of `values` across all ranks."""
         if self.group is None:
             return list(values)
         least = torch.tensor(values, dtype=torch.int64)
@@ -89,18 +90,22 @@ class Ranks:
         return least.tolist()
 
     def maximum(self, values: Sequence[int]) -> list[int]:
-        """Returns the greatest of all ranks' values, for each place in the sequence."""
+        """Returns the element-wise maximum of `values` across all ranks."""
         return [-value for value in self.minimum([-value for value in values])]
 
     def wait_for_all(self) -> None:
-        """Returns when all ranks have called it. The training's collectives wait only minutes."""
+        """Blocks until all ranks have called it.
+
+        Unlike the training collectives, which time out after minutes, it can wait indefinitely.
+        """
         self.minimum([0])
 
     @contextmanager
     def first_rank_first(self) -> Iterator[None]:
-        """Runs a block on rank 0 and then on the others, which find what it has downloaded.
+        """Runs a block on rank 0 first, so that the other ranks can reuse its downloads.
 
-        All ranks leave it together, because a node with a disk of its own downloads again.
+        All ranks leave the block together, because a node with a separate disk has to download the
+        files again.
         """
         if not self.is_first:
             self.wait_for_all()
@@ -110,13 +115,13 @@ class Ranks:
         self.wait_for_all()
 
     def assemble(self, parts_N: Tensor) -> None:
-        """Completes rank 0's vector with the parts of the other ranks, and spoils theirs.
+        """Gathers all ranks' parts into rank 0's vector, and leaves the other vectors undefined.
 
         Args:
             parts_N: fp32 [N] in host memory. Each element is zero on all ranks but one.
         """
         if self.group is not None:
-            bits_N = parts_N.view(torch.int32)  # a sum of integers changes no bit
+            bits_N = parts_N.view(torch.int32)  # an integer sum preserves the exact bits
             with _naming_lost_ranks():
                 dist.reduce(bits_N, 0, group=self.group)
 
@@ -130,7 +135,7 @@ def _naming_lost_ranks() -> Iterator[None]:
 
 
 def is_failed_collective(error: RuntimeError) -> bool:
-    """Returns whether torch raised this because of another rank. gloo's errors have no type."""
+    """Returns whether an error is a failed collective. gloo errors are matched by message."""
     return isinstance(error, dist.DistError) or "gloo" in str(error).lower()
 
 
@@ -139,5 +144,5 @@ def lost_rank_error(cause: RuntimeError) -> TrainingError:
     reason = str(cause).partition("\n")[0][:300]
     return TrainingError(
         "another rank of this peer has ended or cannot be reached, so the peer leaves the run; "
-        f"--max-restarts starts it again ({reason})"
+        f"use --max-restarts to restart it automatically ({reason})"
     )

@@ -1,4 +1,4 @@
-"""Output streams that drop the text which they cannot write.
+"""Output streams that silently drop text when a write fails.
 
 A full disk, a closed pipe or a lost terminal must not terminate a long-running process. The streams
 are replaced at the lowest level, so this also covers the messages of other libraries.

@@ -1,4 +1,4 @@
-"""Small services of the operating system, and what Linux and macOS do differently in them."""
+"""Operating system helpers for files, threads and memory, portable between Linux and macOS."""
 
 from __future__ import annotations
 
@@ -25,11 +25,12 @@ Result = TypeVar("Result")
 
 NUM_OPEN_FILES = 1 << 15  # every connection and every stream between peers is a socket
 
-# Smaller blocks are reused. A usual fragment's vector has 16 MiB, and new pages for it cost more
-# than the arithmetic on it. This is the most that all versions of glibc accept.
+# glibc reuses freed blocks below this size. A typical fragment vector is 16 MiB, and mapping new
+# pages for it takes longer than the arithmetic on it. This is the largest value that every glibc
+# version accepts.
 MMAP_THRESHOLD_BYTES = 32 << 20
 TRIM_THRESHOLD_BYTES = 128 << 20
-# Trimming after every job cost about 6 % of a round's CPU time, for getting the pages back.
+# Trimming after every job cost about 6 % of a round's CPU time, spent on reacquiring the pages.
 TRIM_INTERVAL_S = 60.0
 LARGE_MODEL_TRIM_INTERVAL_S = 5.0
 
@@ -47,15 +48,15 @@ class EventSink(Protocol):
 
 
 class DiscardedEvents:
-    """The `EventSink` of a temporary part, whose failures reach the user as errors of calls."""
+    """An `EventSink` that drops all events, for temporary components that raise their errors."""
 
     def emit(self, event: str, **fields: Any) -> None:
         """Does nothing."""
 
 
 def sync_file(file: int) -> None:
-    """Makes what was written to this descriptor survive a power cut."""
-    if sys.platform == "darwin":  # there, fsync leaves the data in the disk's cache
+    """Flushes the data written to a file descriptor to disk, so that it survives a power cut."""
+    if sys.platform == "darwin":  # on macOS, fsync leaves the data in the disk's cache
         with suppress(OSError):  # network disks do not support it
             fcntl.fcntl(file, fcntl.F_FULLFSYNC)
             return
@@ -63,7 +64,7 @@ def sync_file(file: int) -> None:
 
 
 def sync_dir(path: Path) -> None:
-    """Makes the names of the files in this folder survive a power cut."""
+    """Flushes a directory's entries to disk, so that they survive a power cut."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         sync_file(descriptor)
@@ -72,7 +73,7 @@ def sync_dir(path: Path) -> None:
 
 
 def raise_file_limit() -> int:
-    """Raises this process's limit of open files towards `NUM_OPEN_FILES`, and returns it."""
+    """Raises the open file limit towards `NUM_OPEN_FILES`, and returns the usable limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = NUM_OPEN_FILES if hard == resource.RLIM_INFINITY else min(NUM_OPEN_FILES, hard)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
@@ -85,17 +86,18 @@ def raise_file_limit() -> int:
 
 
 def shell_command(*words: object) -> str:
-    """Returns a command line for people to copy, with quotes where a shell needs them."""
+    """Returns a shell-quoted command line that the user can copy."""
     return shlex.join(map(str, words))
 
 
 def backoff(first_s: float, max_s: float, jitter: random.Random | None = None) -> Iterator[float]:
-    """Yields the seconds to wait before each next attempt, doubling from `first_s` to `max_s`.
+    """Yields exponential backoff delays in seconds, doubling from `first_s` up to `max_s`.
 
     Args:
-        first_s: The first pause.
-        max_s: The longest pause.
-        jitter: Shortens each pause by up to half, so that peers do not all retry at one moment.
+        first_s: The first delay.
+        max_s: The maximum delay.
+        jitter: If given, randomly reduces each delay by up to half, so that peers do not all retry
+            at the same time.
     """
     pause_s = first_s
     while True:
@@ -108,7 +110,8 @@ class Worker:
 
     Args:
         name: The name of the thread.
-        is_large: The jobs work on a large model, so freed memory is given back more often.
+        is_large: Whether the model is large. If so, freed memory is returned to the operating
+            system more often.
     """
 
     def __init__(self, name: str = "tensors", *, is_large: bool = False) -> None:
@@ -137,7 +140,7 @@ class Worker:
 def map_in_threads(
     job: Callable[[T], Result], items: Sequence[T], num_threads: int
 ) -> list[Result]:
-    """Returns `job` of each item, with `num_threads` at once. None outlasts this call."""
+    """Maps `job` over `items` in up to `num_threads` threads, all joined before returning."""
     if min(num_threads, len(items)) <= 1:
         return [job(item) for item in items]
     with ThreadPoolExecutor(num_threads, thread_name_prefix="fragments") as pool:
@@ -151,16 +154,16 @@ def count_cores() -> int:
 
 
 def trim_memory() -> None:
-    """Returns all free pages to the system. By itself, glibc returns only the end of its heap."""
+    """Returns all free pages to the system. By default, glibc trims only the top of its heap."""
     malloc_trim = _glibc_function("malloc_trim")
     if malloc_trim is not None:
         malloc_trim(0)
 
 
 def _tune_allocator() -> None:
-    """Asks glibc for one arena that all threads share, and for large blocks outside of it.
+    """Configures glibc to use one malloc arena for all threads, and mmap for large blocks.
 
-    With an arena for each thread, none of which shrinks, a peer of 44 M parameters grew to 7 GB.
+    Per-thread arenas do not shrink. With them, a peer with 44 M parameters grew to 7 GB.
     """
     mallopt = _glibc_function("mallopt")
     if mallopt is None:
@@ -180,7 +183,7 @@ def create_private_dir(path: Path) -> None:
     """Creates a directory and its missing parents with mode 700. Existing ones keep their mode.
 
     Raises:
-        OSError: It cannot be created.
+        OSError: The directory cannot be created.
     """
     missing_parents = [parent for parent in path.parents if not parent.exists()]
     for directory in (*reversed(missing_parents), path):

@@ -1,6 +1,7 @@
-"""Turns off the usage reports of the Hugging Face libraries. It imports none of them.
+"""Disables the telemetry of the Hugging Face libraries, without importing them.
 
-TRL would report the GPU and the model's architecture, and datasets the name of each loader.
+Otherwise, TRL reports the GPU and the model architecture, and `datasets` reports the name of each
+loader.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _SWITCHES = (
 
 
 def disable_telemetry() -> None:
-    """Acts on this process and its children. A variable that the user has set stays as it is."""
+    """Disables telemetry here and in child processes, unless the user has set the variables."""
     for module_name, variable, value in _SWITCHES:
         if os.environ.get(variable):
             continue

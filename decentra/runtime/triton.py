@@ -1,7 +1,8 @@
-"""Lets a GPU train on a machine without a C compiler. It imports neither torch nor Triton.
+"""Allows GPU training on a machine without a C compiler. Imports neither torch nor Triton.
 
-The GPU builds of torch for Linux install Triton, which compiles C code at its first kernel. TRL's
-loss and a few operations of torch use Triton whenever it is installed, and plain torch otherwise.
+The Linux GPU builds of torch install Triton, which compiles C code when it launches its first
+kernel. TRL's loss and a few torch operations use Triton if it is installed, and fall back to plain
+torch otherwise.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 
 
 def missing_build_tools() -> list[str]:
-    """Returns what Triton needs and this machine lacks."""
+    """Returns the build tools that Triton requires and that are not installed."""
     missing = []
     compilers = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
     if not any(map(shutil.which, compilers)):
@@ -26,11 +27,11 @@ def missing_build_tools() -> list[str]:
 
 
 def hide_unusable_triton() -> None:
-    """Makes Triton look uninstalled if it could not compile. Call it before torch is imported."""
+    """Makes Triton appear uninstalled if build tools are missing. Call before importing torch."""
     if "triton" not in sys.modules and find_spec("triton") and missing_build_tools():
         sys.modules["triton"] = None  # type: ignore[assignment]
 
 
 def is_triton_hidden() -> bool:
-    """Returns whether `hide_unusable_triton` has acted in this process."""
+    """Returns whether `hide_unusable_triton` has hidden Triton in this process."""
     return "triton" in sys.modules and sys.modules["triton"] is None

@@ -1,4 +1,4 @@
-"""Formats sizes, times, counts and tables for people."""
+"""Formats sizes, durations, counts and tables in human-readable form."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ DAY_S = 86_400
 
 
 def format_count(number: int) -> str:
-    """Formats a count with three digits from 10,000 on: 1234567 becomes "1.23M"."""
+    """Formats a count, with three significant digits from 10,000 up: 1234567 becomes "1.23M"."""
     if number >= 1e9:
         return f"{number / 1e9:.3g}G"
     if number >= 1e6:
@@ -38,7 +38,7 @@ def format_gib(num_bytes: float) -> str:
 
 
 def format_duration(duration_s: float) -> str:
-    """Formats a time in the largest unit of which it has at least two: 150 becomes "2 min"."""
+    """Formats a duration in the largest unit that fits at least twice: 150 becomes "2 min"."""
     for unit, unit_s in (("days", DAY_S), ("h", 3600), ("min", 60)):
         if duration_s >= 2 * unit_s:
             return f"{duration_s / unit_s:.0f} {unit}"
@@ -53,12 +53,12 @@ def format_some(items: Sequence[str], max_listed: int, separator: str = ", ") ->
 
 
 def format_figure(value: float | None, spec: str) -> str:
-    """Formats a number, or gives a dash for an unknown one."""
+    """Formats a number, or returns a dash for None."""
     return "-" if value is None else format(value, spec)
 
 
 def format_table(rows: Sequence[Sequence[str]]) -> str:
-    """Aligns cells in columns: the first to the left, and the others to the right."""
+    """Formats rows as a table, with the first column left-aligned and the rest right-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []
     for label, *figures in rows:
@@ -68,7 +68,7 @@ def format_table(rows: Sequence[Sequence[str]]) -> str:
 
 
 def format_rounds(numbers: Collection[int]) -> str:
-    """Names at least one round, as in "round 3" or "rounds 0 to 30, 64, 72 to 79"."""
+    """Formats one or more round numbers, as in "round 3" or "rounds 0 to 30, 64, 72 to 79"."""
     spans: list[list[int]] = []
     for number in sorted(numbers):
         if spans and spans[-1][-1] == number - 1:

@@ -232,7 +232,7 @@ def test_loops_survive_a_pause_a_killed_sidecar_and_a_killed_host(cluster: Local
 
     def do_both_miss_the_host() -> bool:
         new_logs = [loop.err[log_lengths[loop.name] :] for loop in (anna, ben)]
-        return all("does not answer" in text for text in new_logs)
+        return all("is not responding" in text for text in new_logs)
 
     run.host.kill()
     cluster.wait_for("both loops to miss the host", do_both_miss_the_host, deadline_s=90)

@@ -103,7 +103,7 @@ def test_a_wrong_fallback_is_refused(
     limit: str, runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DECENTRA_FALLBACK", limit)
-    with pytest.raises(ConfigError, match="expected a number"):
+    with pytest.raises(ConfigError, match="expected a positive integer"):
         runs["dense"].plan(ROWS, {})
 
 
