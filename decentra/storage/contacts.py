@@ -1,4 +1,4 @@
-"""The file in which a party keeps the addresses of its run's peers. Blocking; no network."""
+"""Reads and writes the file of known peer addresses for a run. Blocking; no network."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ MAX_CONTACTS = 32
 
 @dataclass(frozen=True, slots=True)
 class Contact:
-    """Where a peer can be reached. It is only a hint.
+    """The last known addresses of a peer, which may be out of date.
 
     Attributes:
-        peer: The peer.
-        addresses: Its multiaddresses.
-        position: The number of its newest entry when it published its DHT record, or 0.
+        peer: The peer's id.
+        addresses: The peer's multiaddresses.
+        position: The number of the peer's newest log entry when it published its DHT record, or 0.
     """
 
     peer: PeerId
@@ -43,7 +43,7 @@ def write_contacts(folder: Folder, contacts: Iterable[Contact]) -> None:
 
 
 def read_contacts(folder: Folder) -> tuple[Contact, ...]:
-    """Returns the saved contacts, or none if the file is missing or damaged."""
+    """Returns the saved contacts, or an empty tuple if the file is missing or corrupt."""
     try:
         return serialization.from_bytes(_ContactList, folder.read(CONTACTS_FILE) or b"").contacts
     except RejectedPayload:

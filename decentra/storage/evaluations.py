@@ -1,4 +1,4 @@
-"""The file in which a host keeps the metrics that its trainers have reported."""
+"""Reads and encodes the host's file of metrics reported by trainers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _RECORDS_BY_TAG = serialization.classes_by_tag(PeerEvaluation)
 
 
 def read_evaluations(folder: Folder) -> list[PeerEvaluation]:
-    """Returns the evaluations that a host's folder has, skipping damaged lines."""
+    """Returns the evaluations stored in a host's directory, skipping corrupt lines."""
     content = folder.read(EVALUATIONS_FILE) or b""
     evaluations = []
     for line in content.split(b"\n"):
@@ -25,6 +25,6 @@ def read_evaluations(folder: Folder) -> list[PeerEvaluation]:
 
 
 def encode_evaluations(evaluations: Sequence[PeerEvaluation]) -> bytes:
-    """Returns lines for that file."""
+    """Encodes evaluations as lines to append to `EVALUATIONS_FILE`."""
     # The line break comes first, so that a torn write does not damage the next line.
     return b"".join(b"\n" + serialization.pack(evaluation) for evaluation in evaluations)

@@ -1,6 +1,6 @@
-"""Files on disk: small ones that are replaced atomically, and blobs named by their digest.
+"""File storage: small files that are replaced atomically, and content-addressed blobs.
 
-Everything here blocks. There is no network.
+All operations block. No network.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from decentra.errors import ConfigError, RejectedPayload, is_disk_full
 from decentra.ids import Buffer, Digest, digest_of, digest_of_file, is_digest
 from decentra.runtime.system import create_private_dir, sync_dir, sync_file
 
-WRITE_BUFFER_BYTES = 1 << 20  # smaller blobs wait in memory, and many are deleted there
+WRITE_BUFFER_BYTES = 1 << 20  # smaller blobs are buffered, and often deleted before a flush
 
 
 class Folder:
-    """A folder of small files. It is created, for this user alone, if it is missing.
+    """A directory of small files. If it is missing, it is created with owner-only permissions.
 
     Raises:
         ConfigError: The folder cannot be created.
@@ -56,7 +56,7 @@ class Folder:
         _write_atomically(self.root / name, parts, is_synced=True)
 
     def replace_large(self, name: str, parts: Iterable[Buffer]) -> None:
-        """Works like `replace` with one part in memory, and deletes the drafts that kills left."""
+        """Like `replace`, but streams the parts, and first deletes leftover temporary files."""
         for draft in self.root.glob(f"{name}.*.tmp"):
             draft.unlink()
         _write_atomically(self.root / name, parts, is_synced=True)
@@ -72,14 +72,14 @@ class Folder:
 
 
 class BlobStore:
-    """A store of files that are named by their digest.
+    """A store of blobs, which are files named by the digest of their contents.
 
-    Pins count references: a blob is deleted when its last pin is released. Methods that write
-    raise OSError if the disk is full.
+    Blobs are reference-counted with pins: a blob is deleted when its last pin is released. Methods
+    that write raise OSError if the disk is full.
 
     Args:
         root: The store's folder.
-        also: Further folders of blobs, which are only read.
+        also: Additional read-only blob folders.
     """
 
     def __init__(self, root: Path, also: Sequence[Path] = ()) -> None:
@@ -113,7 +113,7 @@ class BlobStore:
             self.flush()
 
     def flush(self, only: Container[Digest] | None = None) -> None:
-        """Writes all buffered blobs, or `only` those with these digests."""
+        """Writes the buffered blobs to disk. If `only` is given, writes just those digests."""
         # Another thread may release a pin meanwhile, hence the copy.
         for digest, data in self._buffered.copy().items():
             if only is None or digest in only:
@@ -121,7 +121,7 @@ class BlobStore:
                 self._buffered.pop(digest, None)
 
     def sync(self, *digests: Digest) -> None:
-        """Makes these blobs survive a power cut."""
+        """Flushes and fsyncs these blobs, so that they survive a power cut."""
         unsynced = set(digests) - self._synced
         self.flush(unsynced)
         for digest in unsynced:
@@ -142,7 +142,7 @@ class BlobStore:
         """Returns a verified blob, or None if it is missing or damaged.
 
         Raises:
-            RejectedPayload: `digest`, which may come from another peer, is not a digest.
+            RejectedPayload: `digest` is malformed. It may have been sent by another peer.
         """
         buffered = self._buffered.get(digest)
         if buffered is not None:
@@ -154,7 +154,7 @@ class BlobStore:
         return None
 
     def open(self, digest: Digest) -> BinaryIO | None:
-        """Like `read`, but returns a file. It stays readable if the blob is deleted."""
+        """Like `read`, but returns an open file, which stays readable if the blob is deleted."""
         buffered = self._buffered.get(digest)
         if buffered is not None:
             return io.BytesIO(buffered)
@@ -167,7 +167,7 @@ class BlobStore:
         return None
 
     def spool(self, data: bytes) -> BinaryIO:
-        """Returns a nameless file with these bytes. If the disk is full, they stay in memory."""
+        """Returns an anonymous file with `data`, in memory if it is small or the disk is full."""
         if len(data) >= WRITE_BUFFER_BYTES:
             with suppress(OSError), ExitStack() as stack:
                 file = stack.enter_context(tempfile.TemporaryFile(dir=self.root))
@@ -178,11 +178,12 @@ class BlobStore:
         return io.BytesIO(data)
 
     def pin(self, *digests: Digest, instead_of: Sequence[Digest] = ()) -> None:
-        """Pins some blobs and releases others in one step.
+        """Pins some blobs and releases others in one atomic step.
 
         Args:
-            *digests: Each gets one more pin.
-            instead_of: Each loses one pin, and is deleted if it has none left.
+            *digests: The blobs whose pin count is incremented.
+            instead_of: The blobs whose pin count is decremented. A blob is deleted when its count
+                reaches zero.
         """
         with self._lock:
             self._pins.update(digests)
@@ -199,9 +200,9 @@ class BlobStore:
             blob_path(self.root, digest).unlink(missing_ok=True)
 
     def sweep(self, used: Container[str] = ()) -> None:
-        """Deletes all files that are neither pinned nor `used`, also half-written ones.
+        """Deletes all files that are neither pinned nor in `used`, including partial writes.
 
-        Call it in the thread that writes.
+        Call this from the thread that writes to the store.
         """
         for name in [*self._buffered, *os.listdir(self.root)]:
             with self._lock:
@@ -212,10 +213,10 @@ class BlobStore:
 
 
 def blob_path(folder: Path, digest: Digest) -> Path:
-    """Returns the file of a blob. All paths are made here, so that none leaves its folder.
+    """Returns a blob's path. All blob paths are built here, to prevent path traversal.
 
     Raises:
-        RejectedPayload: `digest` is not a digest.
+        RejectedPayload: `digest` is malformed.
     """
     if not is_digest(digest):
         raise RejectedPayload(
@@ -233,12 +234,12 @@ def _read_verified(folder: Path, digest: Digest) -> bytes | None:
 
 
 def check_free_disk(folder: Path, num_bytes: int, what: str) -> None:
-    """Checks that the disk of a folder has room.
+    """Checks that there is enough free disk space for a folder.
 
     Args:
         folder: The folder, which need not exist yet.
         num_bytes: The space that is needed.
-        what: The thing that needs it, for the error message.
+        what: A description of what needs the space, for the error message.
 
     Raises:
         ConfigError: There is not enough free space.
@@ -255,7 +256,7 @@ def check_free_disk(folder: Path, num_bytes: int, what: str) -> None:
 
 @contextmanager
 def explain_full_disk(folder: Path, consequence: str) -> Iterator[None]:
-    """Turns the error of a full disk into a ConfigError that names a folder and a consequence."""
+    """Converts a disk-full error into a ConfigError that states the folder and the consequence."""
     try:
         yield
     except OSError as error:
@@ -267,7 +268,7 @@ def explain_full_disk(folder: Path, consequence: str) -> Iterator[None]:
 
 
 def _open_private(path: str, flags: int) -> int:
-    """Opens a file for its owner alone, since some files hold secrets."""
+    """Opens a file, creating it with owner-only permissions because some files hold secrets."""
     return os.open(path, flags, 0o600)
 
 

@@ -1,4 +1,4 @@
-"""Lists of the checkpoints and updates that lead to some weights. No I/O, no tensors."""
+"""Indexes of the checkpoints and updates from which weights are rebuilt. No I/O, no tensors."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Checkpoint = tuple[int, Digest]
 
 @dataclass(frozen=True, slots=True)
 class AppliedUpdate:
-    """Log entry number `entry` applied `update` to the fragment, which gave `weights`."""
+    """A record that log entry `entry` applied `update` to a fragment, producing `weights`."""
 
     entry: int
     update: Digest
@@ -38,13 +38,13 @@ class FragmentFiles:
 
     @property
     def digests(self) -> list[Digest]:
-        """The names of all the files."""
+        """The digests of all checkpoints and updates, which are also their file names."""
         checkpoints = [digest for _, digest in self.checkpoints]
         return checkpoints + [step.update for step in self.steps]
 
     @property
     def newest_weights(self) -> Digest:
-        """The digest of the weights that the files lead to."""
+        """The digest of the newest weights that can be rebuilt from these files."""
         if self.steps:
             return self.steps[-1].weights
         _, digest = self.checkpoints[-1]
@@ -52,19 +52,19 @@ class FragmentFiles:
 
     @property
     def newest_entry(self) -> int:
-        """The number of the log entry that gave `newest_weights`."""
+        """The number of the log entry that produced `newest_weights`."""
         if self.steps:
             return self.steps[-1].entry
         entry, _ = self.checkpoints[-1]
         return entry
 
     def updates_since_checkpoint(self) -> list[Digest]:
-        """Returns the updates that came after the newest checkpoint."""
+        """Returns the digests of the updates applied after the newest checkpoint."""
         checkpoint_entry, _ = self.checkpoints[-1]
         return [step.update for step in self.steps if step.entry > checkpoint_entry]
 
     def until(self, number: int) -> FragmentFiles | None:
-        """Returns the fewest files that give the weights after entry `number`, if any do."""
+        """Returns the fewest files that rebuild the weights as of entry `number`, or None."""
         for entry, digest in reversed(self.checkpoints):
             if entry <= number:
                 steps = tuple(step for step in self.steps if entry < step.entry <= number)
@@ -72,7 +72,7 @@ class FragmentFiles:
         return None
 
     def ways_to(self, weights: Digest) -> list[FragmentFiles]:
-        """Returns each checkpoint with the updates that lead it to some weights, shortest first."""
+        """Returns each (checkpoint, updates) chain that rebuilds `weights`, shortest first."""
         entries = [step.entry for step in self.steps if step.weights == weights]
         entries += [entry for entry, digest in self.checkpoints if digest == weights]
         last_entry = max(entries, default=-1)
@@ -84,21 +84,21 @@ class FragmentFiles:
 
 @dataclass(frozen=True)
 class RoundIndex:
-    """For each fragment, the checkpoints and updates that lead to a round."""
+    """The checkpoints and updates needed to rebuild the weights of one round, per fragment."""
 
     fragments: tuple[FragmentFiles, ...]
 
     @staticmethod
     def parse(blob: bytes) -> RoundIndex:
-        """Returns the index in a blob, or raises `RejectedPayload`."""
+        """Parses an index from a blob. Raises `RejectedPayload` if the blob is malformed."""
         return serialization.from_bytes(RoundIndex, blob, max_bytes=MAX_INDEX_BYTES)
 
     @property
     def digests(self) -> list[Digest]:
-        """The names of all the files."""
+        """The digests of all checkpoints and updates, which are also their file names."""
         return [digest for files in self.fragments for digest in files.digests]
 
     @property
     def weights(self) -> dict[FragmentId, Digest]:
-        """The digests of the weights that the files lead to."""
+        """The digest of each fragment's rebuilt weights."""
         return {files.fragment: files.newest_weights for files in self.fragments}

@@ -1,11 +1,13 @@
-"""One fragment's committed weights in memory, and the files on disk that lead to them.
+"""Holds one fragment's committed weights in memory, and the files needed to rebuild them.
 
-The disk has two checkpoints and every update since the older one. All peers add complete updates,
-zeros included, element by element in fp32, so they all get the same bits.
+A fragment is a part of the model that is synchronised as a unit. Its committed weights are the
+result of applying the updates in the run's log. The disk holds two checkpoints and every update
+since the older one. All peers add dense updates (including zeros) element-wise in fp32, so their
+weights are bit-identical.
 
-A `FragmentStore` is an immutable value: a method that changes the weights returns a new store.
-To save memory, the new store may reuse the tensor of the old one, which is then no longer valid.
-The methods block, so they run in the worker thread. No network.
+A `FragmentStore` is immutable: a method that changes the weights returns a new store. To save
+memory, the new store may reuse the old store's tensor, which invalidates the old store. The methods
+block, so they run in the worker thread. No network.
 
 Shapes: N elements of a fragment.
 """
@@ -32,18 +34,19 @@ from decentra.storage.mapped import mapped_zeros
 # In a sync run, all fragments have their checkpoints at the same rounds.
 ROUNDS_PER_CHECKPOINT = 8
 MAX_UPDATES_PER_CHECKPOINT = 64
-# A checkpoint is also due when the updates are as large as the weights, and at least this large.
+# A checkpoint is also taken when the total size of the updates reaches both the size of the weights
+# and this minimum.
 MIN_BYTES_PER_CHECKPOINT = 1 << 20
 
 
 @dataclass(frozen=True, eq=False)
 class CheckedUpdate:
-    """The outcome of an update that is not in the log yet.
+    """The precomputed result of an update that has not been committed to the log yet.
 
     Attributes:
         update: The digest of the update.
-        weights: The digest of the weights after it.
-        values_N: Those weights, fp32, or None if they were dropped to save memory.
+        weights: The digest of the weights after the update.
+        values_N: The weights after the update, fp32, or None if they were dropped to save memory.
     """
 
     update: Digest
@@ -56,10 +59,11 @@ class StoreOptions:
     """How a store uses memory and disk.
 
     Attributes:
-        is_storage_peer: The store syncs every update.
-        saves_memory: The weights that `check` computes are dropped, and `apply` computes them
-            again.
-        folder: The values are mapped from a file in this folder. None keeps them in memory.
+        is_storage_peer: Whether to fsync every update.
+        saves_memory: Whether to drop the weights computed by `check`, so that `apply` has to
+            recompute them.
+        folder: If set, the weights are memory-mapped from a file in this folder. If None, they are
+            kept in memory.
     """
 
     is_storage_peer: bool = False
@@ -73,12 +77,12 @@ class FragmentStore:
 
     Attributes:
         fragment: The fragment's layout.
-        blobs: The folder of checkpoints and updates.
+        blobs: The store that holds the checkpoints and updates.
         options: How the store uses memory and disk.
-        files: The files that lead to the weights. They are pinned in `blobs`.
+        files: The files from which the weights can be rebuilt. They are pinned in `blobs`.
         values_N: The weights, fp32.
-        digest: The digest of the weights according to the log. Empty if they are damaged.
-        entry: The number of the log entry that gave these weights.
+        digest: The digest of the weights according to the log. Empty if the weights are corrupt.
+        entry: The number of the log entry that produced these weights.
         checked: The newest result of `check`, which `apply` reuses.
         num_update_bytes: The size of the updates since the newest checkpoint.
     """
@@ -113,7 +117,7 @@ class FragmentStore:
         return len(self.files.updates_since_checkpoint()) >= MAX_UPDATES_PER_CHECKPOINT
 
     def load(self, files: FragmentFiles) -> FragmentStore | None:
-        """Returns the newest weights that an earlier process left, or None if none are readable."""
+        """Returns a store with the newest weights in `files`, or None if none are readable."""
         self.blobs.pin(*files.digests)
         for checkpoint in reversed(files.checkpoints):
             replayed = self._replay(checkpoint, files.steps)
@@ -123,22 +127,22 @@ class FragmentStore:
         return None
 
     def overwrite(self, entry: int, digest: Digest, values_N: Tensor) -> FragmentStore:
-        """Returns a store that starts anew from complete weights, and invalidates this one.
+        """Returns a store that is reset to the given full weights, and invalidates this store.
 
         Args:
-            entry: The number of the log entry that gave the weights.
-            digest: Their digest.
+            entry: The number of the log entry that produced the weights.
+            digest: The digest of the weights.
             values_N: The weights, fp32. The store may keep this tensor.
 
         Raises:
-            OSError: The disk is full. This store is still valid then.
-            RejectedPayload: The weights have another digest. This store is still valid then.
+            OSError: The disk is full. This store remains valid.
+            RejectedPayload: The weights do not match `digest`. This store remains valid.
         """
         files = self._write_checkpoint((entry, digest), values_N, is_continuous=False)
         if self.is_empty:
             values_N = self._place(values_N)
         else:
-            # In place, because the caller keeps the old tensor alive until its job has ended.
+            # Copy in place, because the caller keeps the old tensor alive until its job finishes.
             values_N = self.values_N.copy_(values_N)
         return FragmentStore(
             self.fragment, self.blobs, self.options, files, values_N, digest=digest, entry=entry
@@ -165,15 +169,15 @@ class FragmentStore:
     def apply(
         self, step: AppliedUpdate, packet: bytes, update_N: Tensor | None = None
     ) -> FragmentStore:
-        """Returns the store after an update that is in the log, and invalidates this one.
+        """Returns a store with a committed update applied, and invalidates this store.
 
         Args:
-            step: What the log says about the update.
+            step: The log's record of the update.
             packet: The encoded update.
             update_N: The decoded update, fp32, if the caller has it already.
 
         Raises:
-            OSError: The disk is full. This store is still valid then.
+            OSError: The disk is full. This store remains valid.
         """
         self.blobs.put(step.update, packet)
         if self.options.is_storage_peer:
@@ -199,10 +203,10 @@ class FragmentStore:
         )
 
     def verify(self) -> FragmentStore:
-        """Returns a store whose values match the log, recomputed from disk if memory has failed.
+        """Returns a store whose weights match the log, rebuilding them from disk if corrupted.
 
         Raises:
-            IntegrityError: The files do not lead to the right weights either.
+            IntegrityError: The weights rebuilt from disk do not match the log either.
         """
         if digest_of_weights(self.values_N) == self.digest:
             return self
@@ -217,7 +221,7 @@ class FragmentStore:
         """Writes a checkpoint of weights that were just verified, and deletes the oldest files.
 
         Raises:
-            OSError: The disk is full. This store is still valid then.
+            OSError: The disk is full. This store remains valid.
         """
         files = self._write_checkpoint((self.entry, self.digest), self.values_N, is_continuous=True)
         return replace(self, files=files, num_update_bytes=0)
@@ -234,7 +238,7 @@ class FragmentStore:
         return bytes(as_bytes(self.values_N))
 
     def _place(self, values_N: Tensor) -> Tensor:
-        """Returns the values where they are to be kept. On a full disk they stay in memory."""
+        """Moves the values to a mapped file if configured. On a full disk, keeps them in memory."""
         folder = self.options.folder
         if folder is None:
             return values_N
@@ -244,7 +248,7 @@ class FragmentStore:
             return values_N
 
     def _recompute(self, digest: Digest) -> Tensor | None:
-        """Returns the weights with this digest from the files, if those lead there."""
+        """Rebuilds the weights with this digest from disk, or returns None if that fails."""
         for way in self.files.ways_to(digest):
             replayed = self._replay(way.checkpoints[0], way.steps)
             if replayed is not None and replayed.digest == digest:
@@ -254,14 +258,17 @@ class FragmentStore:
     def _replay(
         self, checkpoint: Checkpoint, steps: Sequence[AppliedUpdate]
     ) -> FragmentStore | None:
-        """Applies the steps to a checkpoint up to the first missing file. None means damage."""
+        """Applies `steps` to a checkpoint, stopping at the first missing update.
+
+        Returns None if the checkpoint is unreadable or the result has the wrong digest.
+        """
         entry, digest = checkpoint
         values_N = read_weights(self.blobs, self.fragment, digest)
         if values_N is None:
             return None
         later = [step for step in steps if step.entry > entry]
         sizes = add_updates(self.blobs, self.fragment, values_N, later)
-        if sizes:  # any others are fetched again
+        if sizes:  # the remaining updates are fetched again later
             last = later[len(sizes) - 1]
             entry = last.entry
             digest = last.weights
@@ -274,9 +281,10 @@ class FragmentStore:
     def _write_checkpoint(
         self, checkpoint: Checkpoint, values_N: Tensor, *, is_continuous: bool
     ) -> FragmentFiles:
-        """Syncs a checkpoint, then unpins the files that it replaces and returns those that remain.
+        """Writes and syncs a checkpoint, unpins obsolete files, and returns the remaining files.
 
-        If it `is_continuous`, the stored updates lead to it, so the previous checkpoint stays.
+        `is_continuous` means that the new checkpoint can be rebuilt from the stored updates. In
+        that case the previous checkpoint is kept.
         """
         _, digest = checkpoint
         self.blobs.put(digest, as_bytes(values_N))
@@ -307,7 +315,7 @@ def add_updates(
     """Adds stored updates to weights in place, up to the first one that is missing or damaged.
 
     Returns:
-        The bytes of each update that was added.
+        The size in bytes of each update that was added.
     """
     sizes = []
     for step in steps:
@@ -346,5 +354,5 @@ def decode_weights(fragment: Fragment, blob: Buffer) -> Tensor:
 
 
 def digest_of_weights(values_N: Tensor) -> Digest:
-    """Returns the digest by which the log names these fp32 weights."""
+    """Returns the digest that identifies these fp32 weights in the log."""
     return digest_of(as_bytes(values_N))

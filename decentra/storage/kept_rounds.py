@@ -1,6 +1,7 @@
-"""Keeps a sync run's history on the host's disk, and the files of a rollback. No network.
+"""Retains the host's files for past rounds of a synchronous run and for rollbacks. No network.
 
-No weights are copied: the initial weights and the updates that the log lists get one more pin.
+No weights are copied. Instead, the initial weights and the updates listed in the log are pinned in
+the blob store, which prevents their deletion.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from decentra.storage.round_history import RoundHistory
 
 
 class KeptRounds:
-    """Pins the files of a history.
+    """Pins the files that are needed to rebuild the rounds of a `RoundHistory`.
 
     Args:
-        blobs: The host's blobs.
-        history: What the host's log has so far. `follow` extends it.
+        blobs: The host's blob store.
+        history: The rounds in the host's log so far. `follow` extends the history.
     """
 
     def __init__(self, blobs: BlobStore, history: RoundHistory) -> None:
@@ -32,9 +33,11 @@ class KeptRounds:
 
     @contextmanager
     def restoring(self, index: RoundIndex) -> Iterator[None]:
-        """Pins the weights that a block stores for a rollback, until the next such block succeeds.
+        """Pins the weights that the enclosed block rebuilds and stores for a rollback.
 
-        The files that lead to them are pinned during the block, since the run goes on meanwhile.
+        The weights stay pinned until the next `restoring` block succeeds. The checkpoints and
+        updates in `index` are pinned only during the block, because the run continues meanwhile and
+        could delete them.
         """
         digests = list(index.weights.values())
         self._blobs.pin(*digests, *index.digests)
@@ -47,12 +50,12 @@ class KeptRounds:
             self._blobs.pin(instead_of=released + index.digests)
 
     def follow(self, number: int, entry: log.Entry) -> None:
-        """Takes a new entry of the log. The updates of rounds that it takes back are released."""
+        """Processes a new log entry, and unpins the updates of any rounds that it discards."""
         self.history.follow(number, entry)
         self._pin_history()
 
     def first_missing_round(self) -> int:
-        """Returns the first round that the stored history does not lead to."""
+        """Returns the first round that cannot be rebuilt from the stored files."""
         for number, digests in enumerate(self._pinned_history):
             if not all(map(self._blobs.has, digests)):
                 return number

@@ -1,4 +1,4 @@
-"""Stores the host's log in a SQLite file that one process locks.
+"""Stores the host's log in a SQLite file, which is locked by a single process.
 
 Entries are compressed with zlib. They are mostly hexadecimal text, and shrink to less than half.
 """
@@ -19,7 +19,8 @@ from decentra.errors import ConfigError, IntegrityError, VersionMismatch
 from decentra.protocol.log import is_snapshot, link_of, without_signature
 from decentra.runtime.system import sync_dir
 
-# A larger file is only checked as it is read, so that a host starts within seconds.
+# Larger files skip the integrity check at startup, so that a host starts within seconds. Corruption
+# is then detected on read.
 MAX_CHECKED_BYTES = 32 << 20
 
 ENTRIES_PER_READ = 256
@@ -42,7 +43,7 @@ class LogStore:
 
     Raises:
         ConfigError: The file is not accessible, is in use, or belongs to another program.
-        VersionMismatch: The file has another format.
+        VersionMismatch: The file has a different format version.
         IntegrityError: The file is damaged. Any method may raise this.
         OSError: The disk is full. Any method may raise this.
     """
@@ -87,7 +88,7 @@ class LogStore:
             )
 
     def newest(self) -> tuple[int, list[bytes]]:
-        """Returns the number of the newest snapshot, and all entries from that one on."""
+        """Returns the newest snapshot's entry number, and all entries starting with it."""
         with self._lock, self._translated_errors():
             first = self._scalar("SELECT coalesce(max(number), 1) FROM line WHERE is_beginning")
             last = self._newest_number()
@@ -97,9 +98,10 @@ class LogStore:
         return first, entries
 
     def read(self, after: int, limit: int, max_bytes: float = math.inf) -> list[bytes]:
-        """Returns the first `limit` entries after a number, up to the one that fills `max_bytes`.
+        """Returns up to `limit` entries after number `after`, stopping once `max_bytes` is reached.
 
-        They may have gaps: a host that has taken a snapshot from a peer lacks entries before it.
+        The numbering may have gaps: a host that has adopted a snapshot from a peer may be missing
+        the entries before that snapshot.
         """
         query = "SELECT body FROM line WHERE number > ? ORDER BY number LIMIT ?"
         entries = []
@@ -152,8 +154,8 @@ class LogStore:
             raise VersionMismatch(f"{mismatch}: install a newer decentra")
         if 0 < file_format < _FORMAT:
             raise VersionMismatch(
-                f"{mismatch}: use the version that began the run, or pull the model with that "
-                "version and begin a run here with 'decentra init NEW --model FOLDER'"
+                f"{mismatch}: use the version that created the run, or pull the model with that "
+                "version and start a new run with 'decentra init NEW --model FOLDER'"
             )
 
     def _check_integrity(self) -> None:
@@ -171,7 +173,7 @@ class LogStore:
 
     @contextmanager
     def _translated_errors(self) -> Iterator[None]:
-        """Turns the errors of SQLite and zlib into ones that tell the user what to do."""
+        """Converts SQLite and zlib errors into errors with actionable messages."""
         try:
             yield
         except (sqlite3.Error, zlib.error) as error:
@@ -179,7 +181,7 @@ class LogStore:
             if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
                 raise ConfigError(
                     f"log {self._path} is in use by another process; "
-                    "stop that first, because a run has only one service"
+                    "stop that process first, because a run can have only one service"
                 ) from None
             if code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR):
                 message = f"log {self._path} cannot be written: {error}"
@@ -193,7 +195,7 @@ class LogStore:
 
 
 def entries_before(store: LogStore, number: int) -> Iterator[bytes]:
-    """Yields the entries before the one with this number, newest first, with any gaps. Blocks."""
+    """Yields the stored entries before `number`, newest first, skipping any gaps. Blocks."""
     for last in range(number - 1, 0, -ENTRIES_PER_READ):
         num_entries = min(last, ENTRIES_PER_READ)
         page = store.read(last - num_entries, num_entries)

@@ -1,4 +1,4 @@
-"""Tensors that live in a file, so that the system can drop their pages when memory is short."""
+"""Memory-mapped tensors, whose pages the operating system can evict under memory pressure."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from torch import Tensor
 
 
 def mapped_zeros(folder: Path, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
-    """Returns a writable tensor of zeros that is backed by a nameless file in `folder`.
+    """Returns a writable tensor of zeros that is backed by an anonymous file in `folder`.
 
-    The file's space is given back when the tensor is freed or its process is killed.
+    The disk space is released when the tensor is freed or the process is killed.
 
     Raises:
-        OSError: The disk has no room for it.
+        OSError: There is not enough free disk space.
     """
     num_elements = prod(shape)
     num_bytes = num_elements * dtype.itemsize

@@ -1,7 +1,7 @@
 """Keeps the state of the outer optimizer on the host's disk. Blocking; no network.
 
-A state is filed under the weights that its update led to. So whatever brings the run to some
-weights, be it a commit, a restart or a rollback, also brings back their state.
+Each state is keyed by the digest of the weights that its update produced. Whenever the run arrives
+at those weights, whether by a commit, a restart or a rollback, the matching state is used.
 
 Shapes: N elements of a fragment, S state vectors.
 """
@@ -22,36 +22,36 @@ from decentra.protocol import serialization
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.retention import max_checkpoints
 
-NUM_RECENT_STATES = 16  # after a rollback by more rounds, the optimizer may start anew
+NUM_RECENT_STATES = 16  # a rollback by more rounds may reset the optimizer
 
 
 def max_states(manifest: Manifest) -> int:
-    """Returns how many states of a fragment the host keeps at most."""
-    # The fragment's own two checkpoints have one each, and so has an update that is not committed.
+    """Returns the maximum number of optimizer states that the host keeps per fragment."""
+    # The 3 extra states are for the fragment's two checkpoints and for one uncommitted update.
     return NUM_RECENT_STATES + max_checkpoints(manifest) + 3
 
 
 @dataclass(frozen=True)
 class _StateIndex:
-    """Pairs of the digests of a fragment's weights and of their state."""
+    """The (weights digest, optimizer state digest) pairs of one fragment."""
 
     states: tuple[tuple[Digest, Digest], ...]
 
 
 @dataclass(frozen=True)
 class OptimizerStates:
-    """The states are in `blobs`, and `folder` has an index for each fragment."""
+    """Stores outer optimizer states in `blobs`, with one index file per fragment in `folder`."""
 
     folder: Folder
     blobs: BlobStore
 
     def pin(self, fragments: Iterable[FragmentId]) -> None:
-        """Pins the states that an earlier process left. Call it once, before `add`."""
+        """Pins the states saved by an earlier process. Call this once, before `add`."""
         for fragment in fragments:
             self.blobs.pin(*self.index_of(fragment).values())
 
     def index_of(self, fragment: FragmentId) -> dict[Digest, Digest]:
-        """Returns the digests of states by those of weights; none if the index is damaged."""
+        """Returns a map from weights digest to state digest, empty if the index is corrupt."""
         content = self.folder.read(_index_name(fragment)) or b""
         try:
             return dict(serialization.from_bytes(_StateIndex, content).states)
@@ -59,7 +59,7 @@ class OptimizerStates:
             return {}
 
     def read(self, fragment: Fragment, weights: Digest, num_vectors: int) -> Tensor | None:
-        """Returns the state of some weights, fp32 [S, N]; None if it is missing or damaged."""
+        """Returns the state for `weights`, fp32 [S, N], or None if it is missing or corrupt."""
         digest = self.index_of(fragment.id).get(weights)
         blob = None if digest is None else self.blobs.read(digest)
         num_values = num_vectors * fragment.num_elements
@@ -70,13 +70,13 @@ class OptimizerStates:
     def add(
         self, fragment: FragmentId, needed: Container[Digest], weights: Digest, state: Digest
     ) -> None:
-        """Files a stored state, and deletes the fragment's states that no rollback needs.
+        """Adds a stored state to the index, and deletes the states that no rollback needs.
 
         Args:
-            fragment: The fragment.
-            needed: Its weights whose states stay.
-            weights: Its weights after an update that is about to be committed.
-            state: The state after it.
+            fragment: The fragment's id.
+            needed: The digests of the weights whose states must be kept.
+            weights: The digest of the weights after the update that is about to be committed.
+            state: The digest of the optimizer state after that update.
 
         Raises:
             OSError: The disk is full.

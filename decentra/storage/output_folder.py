@@ -1,7 +1,8 @@
-"""A folder that a command writes for its user, who may keep files of their own in it.
+"""Manages a command's output folder, in which the user may also keep their own files.
 
-A command takes a folder that is new or empty, or one that it wrote before. There it deletes only
-the files that it listed then, and only if they are still as it wrote them.
+A command accepts a folder that is new, empty, or was written by the same command before. It records
+the files that it writes in a list. The next time, it deletes only listed files, and only if they
+have not been modified.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ SCRATCH_PREFIX = ".decentra-unfinished-"
 
 
 class _ListedFile(NamedTuple):
-    """A file, and the size and time by which a change is noticed."""
+    """A file's name, with the size and modification time that are used to detect changes."""
 
     name: str
     num_bytes: int
@@ -30,14 +31,14 @@ class _ListedFile(NamedTuple):
 
 
 class OutputFolder:
-    """The folder that one command writes.
+    """The output folder of one command.
 
     Args:
         root: The folder. It need not exist.
         command: The command's name. One command never replaces the files of another.
 
     Raises:
-        ConfigError: `root` is a file, or it has files and this command did not write it.
+        ConfigError: `root` is a file, or a non-empty folder that this command did not write.
     """
 
     def __init__(self, root: Path, command: str) -> None:
@@ -48,20 +49,20 @@ class OutputFolder:
         listed = self._read_list()
         if listed is None and _top_level_names(root):
             raise ConfigError(
-                f"{root} is not empty, and 'decentra {command}' has no list of files that it "
-                "wrote there. Give a folder that is new or empty"
+                f"{root} is not empty, and 'decentra {command}' has no record of writing its "
+                "files. Give a folder that is new or empty"
             )
         self._listed = listed or set()
 
     @contextmanager
     def replacing(self) -> Iterator[Path]:
-        """Yields an empty folder whose files replace the earlier ones when the block ends.
+        """Yields an empty staging folder, whose files replace the previous output on exit.
 
-        Until then, and after an error, `root` is as it was. The parent of the yielded folder is
-        scratch space on the same disk.
+        `root` is unchanged until the block exits, and stays unchanged if the block raises. The
+        parent of the staging folder is scratch space on the same disk.
 
         Raises:
-            ConfigError: A new file would take the place of one of the user's.
+            ConfigError: A new file would overwrite one of the user's files.
         """
         self.root.parent.mkdir(parents=True, exist_ok=True)
         scratch_parent = self.root if self.root.is_dir() else self.root.parent
@@ -82,7 +83,7 @@ class OutputFolder:
 
     @contextmanager
     def writing(self, names: Collection[str]) -> Iterator[None]:
-        """Deletes the earlier files, and lists those that the block writes in place.
+        """Deletes the previous output, and records the files that the block writes into `root`.
 
         Args:
             names: The files and folders in `root` that the block writes.
@@ -100,9 +101,9 @@ class OutputFolder:
             self._write_list(file for file in files if file.name.partition("/")[0] in names)
 
     def _check_free(self, names: Collection[str]) -> None:
-        """Raises ConfigError if a file of the user's is at, above or below one of these names.
+        """Raises ConfigError if a user's file is at, above or below one of these paths.
 
-        Names are compared without case, as on the disks of macOS.
+        The comparison is case-insensitive, like the default macOS file system.
         """
         paths = {Path(name.casefold()) for name in names}
         folders: set[Path] = set()
@@ -119,7 +120,7 @@ class OutputFolder:
                 )
 
     def _delete_listed(self) -> None:
-        # The names come from the disk, so a forged list cannot lead out of the folder.
+        # Only files found in the folder are deleted, so a forged list cannot delete other files.
         for file in _files_in(self.root) & self._listed:
             (self.root / file.name).unlink()
             for parent in Path(file.name).parents[:-1]:

@@ -1,4 +1,4 @@
-"""The state file of a peer, which says what weights its folder has. No network."""
+"""The format of a peer's state file, which records the weights in its directory. No network."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from decentra.storage.files import Folder
 from decentra.storage.fragment_files import FragmentFiles
 
 STATE_FILE = "state"
-STATE_FORMAT = 2  # that of 0.2.0
+STATE_FORMAT = 2  # the format of version 0.2.0
 MAX_STATE_BYTES = 1 << 27
 
 _FIRST_LINE = re.compile(rb"decentra state ([0-9]{1,9})\n")
@@ -21,15 +21,16 @@ _FIRST_LINE = re.compile(rb"decentra state ([0-9]{1,9})\n")
 
 @dataclass(frozen=True)
 class PendingChange:
-    """A change of one fragment that the log has, and this peer has not applied yet.
+    """A change to one fragment that is in the log, but that this peer has not applied yet.
 
     The field names are part of the state file's format.
 
     Attributes:
         fragment_state: The fragment's state after the change.
         own_delta: This peer's newest delta of the fragment in the log at that point.
-        update: The update that leads there. If it is None, the complete weights are fetched.
-        is_stored: The update is on this peer's disk, and after a power cut perhaps nowhere else.
+        update: The digest of the update to apply. If it is None, the full weights are fetched.
+        is_stored: Whether the update is on this peer's disk. After a power cut, that may be the
+            only copy.
     """
 
     fragment_state: log.FragmentState
@@ -49,14 +50,14 @@ class PendingChange:
 
 @dataclass(frozen=True)
 class ReplicaState:
-    """The content of the state file, from which the next process continues.
+    """The contents of the state file, from which a restarted peer resumes.
 
     Attributes:
-        entries: The newest snapshot of the log and the entries after it, as they were signed.
+        entries: The newest snapshot of the log and the entries after it, with their signatures.
         files: The files of each fragment.
         pending: The changes that were received but not applied.
-        recent_rounds: Where the recent rounds ended.
-        checkpoints: The whole rounds that a host keeps.
+        recent_rounds: The restore points at the ends of recent rounds.
+        checkpoints: The checkpoints of complete rounds that a host keeps.
     """
 
     entries: tuple[bytes, ...]
@@ -66,9 +67,10 @@ class ReplicaState:
     checkpoints: tuple[RoundCheckpoint, ...] = ()
 
     def for_new_host(self, *, is_sync: bool) -> ReplicaState:
-        """Returns the state without what a hostile peer could use to slip in other weights.
+        """Returns the state without the fields that a malicious peer could use to inject weights.
 
-        Only the entries are signed. Those of a sync run name the weights of all its rounds.
+        Only the log entries are signed. `recent_rounds` is kept for a synchronous run, because its
+        entries record the weight digests of all rounds.
         """
         recent_rounds = self.recent_rounds if is_sync else ()
         return ReplicaState(self.entries, self.files, recent_rounds=recent_rounds)
@@ -91,7 +93,7 @@ class ReplicaState:
         return self
 
     def to_bytes(self) -> bytes:
-        """Returns the file. Its first line has the format, whatever follows in a later one."""
+        """Serialises the state. In every format version, the first line holds the version."""
         return f"decentra state {STATE_FORMAT}\n".encode() + serialization.to_bytes(self)
 
 
@@ -100,14 +102,14 @@ def read_replica_state(folder: Folder) -> ReplicaState | None:
 
     Raises:
         IntegrityError: The file is damaged.
-        VersionMismatch: It has another format.
+        VersionMismatch: The file has a different format version.
     """
     raw = folder.read(STATE_FILE)
     if raw is None:
         return None
     first_line = _FIRST_LINE.match(raw)
     if first_line is None:
-        raise _damaged("it does not begin with its format")
+        raise _damaged("the format header is missing")
     if int(first_line[1]) != STATE_FORMAT:
         raise VersionMismatch(
             f"the file '{STATE_FILE}' in the state directory has format {int(first_line[1])}, and "
@@ -123,5 +125,5 @@ def read_replica_state(folder: Folder) -> ReplicaState | None:
 def _damaged(reason: str) -> IntegrityError:
     return IntegrityError(
         f"the file '{STATE_FILE}' in the state directory is damaged ({reason}). "
-        "Use the folder of another peer, or start this one again so that it fetches the weights"
+        "Use another peer's directory, or restart this peer so that it fetches the weights"
     )

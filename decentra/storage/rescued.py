@@ -27,7 +27,7 @@ _DRAFT_DIR = "draft"
 
 @dataclass(frozen=True)
 class RescuedCopy:
-    """Describes one copy by the round and the last commit of its log."""
+    """Identifies a copy by its round number and the last commit in its log."""
 
     num_rounds: Count
     commit: CommitId
@@ -49,8 +49,8 @@ class RescuedCopies:
 
     Attributes:
         root: The state directory.
-        blob_folder: Its subfolder with the checkpoints and updates.
-        run_files: Its files and subfolders that describe the run. Each copy includes them.
+        blob_folder: The subdirectory with the checkpoints and updates.
+        run_files: The files and subdirectories that describe the run. Each copy includes them.
     """
 
     root: Path
@@ -66,11 +66,11 @@ class RescuedCopies:
         return copies
 
     def add(self, copy: RescuedCopy, files: dict[str, bytes], digests: Iterable[str]) -> None:
-        """Writes a copy atomically, replacing any other of the same round.
+        """Writes a copy atomically, replacing any existing copy of the same round.
 
         Args:
-            copy: Describes the copy.
-            files: The contents of further small files, by name.
+            copy: The description of the copy.
+            files: The contents of additional small files, by name.
             digests: The blobs to include. Missing ones are skipped.
 
         Raises:

@@ -1,8 +1,9 @@
-"""Decides of which rounds the host keeps a checkpoint. No I/O.
+"""The retention policy that decides for which rounds the host keeps a checkpoint. No I/O.
 
-A sync run keeps the rounds that its peers validate, because one of them becomes its result. An
-async run keeps most checkpoints near its newest round, for a loss spike. If its peers read their
-own rows again and again, it keeps as many near its start, for a model that overfits.
+A synchronous run keeps the rounds that its peers validate, because one of them becomes the result.
+An asynchronous run keeps checkpoints most densely near the newest round, to recover from a loss
+spike. If peers train repeatedly on their own data, it keeps equally many near the start, in case
+the model overfits.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ from collections.abc import Collection
 from decentra.config import Manifest
 from decentra.protocol import results
 
-MIN_ROUNDS_APART = 4  # in an async run, before they are thinned out
+MIN_ROUNDS_APART = 4  # the checkpoint interval of an asynchronous run, before thinning
 MIN_CHECKPOINTS = 6
 MAX_CHECKPOINTS = 32
-BUDGET_BYTES = 4e9  # decides between these two numbers
-COPIES_PER_CHECKPOINT = 2  # of the weights: older ones, and updates of at most their size
+BUDGET_BYTES = 4e9  # the disk budget, which determines the count within these limits
+COPIES_PER_CHECKPOINT = 2  # in model sizes: the base weights, plus updates up to the same size
 EVEN_ROUNDS = 32  # within this distance from either end, checkpoints are about evenly spaced
 
 
 def max_checkpoints(manifest: Manifest) -> int:
-    """Returns how many checkpoints of whole rounds the host keeps."""
+    """Returns the maximum number of round checkpoints that the host keeps."""
     if manifest.is_sync:
         return results.num_validations(manifest)
     checkpoint_bytes = COPIES_PER_CHECKPOINT * max(1, manifest.model.size.trainable_bytes)
@@ -30,14 +31,14 @@ def max_checkpoints(manifest: Manifest) -> int:
 
 
 def needs_checkpoint(manifest: Manifest, number: int) -> bool:
-    """Returns whether the host takes a checkpoint of a round. Round 0 is in the run's folder."""
+    """Returns whether the host checkpoints this round. Round 0 is already in the run directory."""
     if manifest.is_sync:
         return number > 0 and results.is_validated(manifest, number)
     return number > 0 and number % MIN_ROUNDS_APART == 0
 
 
 def rounds_to_keep(manifest: Manifest, numbers: Collection[int]) -> list[int]:
-    """Returns at most `max_checkpoints` of these rounds, in order. The newest is among them."""
+    """Returns at most `max_checkpoints` of these rounds, sorted, always including the newest."""
     kept = sorted(numbers)
     if manifest.is_sync:
         validated = [number for number in kept[:-1] if needs_checkpoint(manifest, number)]

@@ -1,4 +1,4 @@
-"""Finds in the log of a sync run the updates that lead to each closed round. No network."""
+"""Tracks which updates rebuild each completed round of a synchronous run. No network."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from decentra.storage.log_store import ENTRIES_PER_READ, LogStore
 
 @dataclass(frozen=True)
 class _HistoricRound:
-    """A round's updates, the weights after them, and the size of all updates up to here."""
+    """A round's updates, the resulting weight digests, and the cumulative size of all updates."""
 
     steps: Mapping[FragmentId, AppliedUpdate]
     weights: Mapping[FragmentId, Digest]
@@ -25,9 +25,10 @@ class _HistoricRound:
 
 
 class RoundHistory:
-    """The rounds that follow from the initial weights, within `rounds.history_bytes`.
+    """The rounds that can be rebuilt by applying logged updates to the initial weights.
 
-    It ends where the log has a gap, as after a take-over. An async run has only round 0.
+    The history stops when the updates exceed `rounds.history_bytes`, or at a gap in the log, such
+    as after a take-over. For an asynchronous run, it contains only round 0.
     """
 
     def __init__(self, manifest: Manifest) -> None:
@@ -36,17 +37,17 @@ class RoundHistory:
 
     @property
     def rounds(self) -> range:
-        """The numbers of its rounds. Round 0 has the initial weights."""
+        """The round numbers in the history. Round 0 stands for the initial weights."""
         return range(len(self._rounds))
 
     def follow(self, number: int, entry: log.Entry) -> None:
-        """Takes the next entry of the log, with its number."""
+        """Updates the history with the next log entry, whose number is `number`."""
         match entry:
             case log.Commit() if entry.round == len(self._rounds):
                 self._append(number, entry.updates)
             case log.Rollback() if entry.round is not None:
                 del self._rounds[entry.round + 1 :]
-            case log.Snapshot():  # a new term may have lost rounds, or have others
+            case log.Snapshot():  # a new host process may have fewer or different rounds
                 del self._rounds[len(entry.closed_rounds) + 1 :]
                 for closed in reversed(entry.closed_rounds[: len(self._rounds) - 1]):
                     if closed.weights == log.digest_of_all(self._rounds[-1].weights):
@@ -54,19 +55,19 @@ class RoundHistory:
                     self._rounds.pop()
 
     def files_of(self, number: int) -> list[Digest]:
-        """Returns the files that one of the `rounds` needs, beyond those of the rounds before."""
+        """Returns the files that round `number` needs in addition to those of earlier rounds."""
         if number == 0:
             return list(self._manifest.initial_checkpoint.values())
         return [step.update for step in self._rounds[number].steps.values()]
 
     def point_of(self, number: int) -> RestorePoint:
-        """Returns where one of the `rounds` ended."""
+        """Returns the restore point at the end of round `number`."""
         historic = self._rounds[number]
         entry = max((step.entry for step in historic.steps.values()), default=1)
         return RestorePoint(number, entry, log.digest_of_all(historic.weights))
 
     def index_of(self, number: int) -> RoundIndex:
-        """Returns all files that lead to one of the `rounds`."""
+        """Returns an index of all files needed to rebuild round `number`."""
         rounds = self._rounds[: number + 1]
         fragments = []
         for fragment, initial in self._manifest.initial_checkpoint.items():
@@ -87,9 +88,10 @@ class RoundHistory:
 
 
 def read_history(manifest: Manifest, store: LogStore) -> RoundHistory:
-    """Reads the history in a host's log, up to the first damaged entry. Blocks.
+    """Builds the history from a host's log, up to the first corrupt entry. Blocks.
 
-    No signature is verified, so compare the weights with `RunState.weights_of_round`.
+    Signatures are not verified, so callers must check the weights against
+    `RunState.weights_of_round`.
     """
     history = RoundHistory(manifest)
     number = 0

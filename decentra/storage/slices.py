@@ -1,7 +1,8 @@
-"""Keeps the slices of a sync run's open round on the host's disk. Blocking; no network.
+"""Stores the slices of a synchronous run's current round on the host. Blocking; no network.
 
-Their packets are blobs in a store of their own, because the other one serves its files to all
-peers. Each participant has one file that names its packets: a line with a checksum, and JSON.
+A slice is one peer's local steps for one round, delivered as one delta packet per fragment. The
+packets are kept in a separate blob store, because the main store serves its files to all peers.
+Each participant has one index file that lists its packets: a checksum line followed by JSON.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ class StoredDelta:
 
 @dataclass(frozen=True)
 class StoredSlice:
-    """A slice that has arrived with all its fragments.
+    """A slice whose deltas have been received for all fragments.
 
     Attributes:
-        peer: Its trainer.
-        data_size: The declared rows that it was cut from.
-        position: The host's newest entry when it arrived.
-        deltas: One for each fragment.
+        peer: The trainer that sent the slice.
+        data_size: The dataset size that the trainer had declared for this slice.
+        position: The host's newest log entry when the slice arrived.
+        deltas: One delta per fragment.
     """
 
     peer: PeerId
@@ -62,7 +63,7 @@ def read_packets(blobs: BlobStore, deltas: Sequence[StoredDelta]) -> list[bytes 
 
 
 def write_slice(folder: Folder, blobs: BlobStore, name: str, stored: StoredSlice) -> None:
-    """Replaces the slice of the participant with this name, so that it survives a power cut.
+    """Durably stores the named participant's slice, replacing its previous slice.
 
     Raises:
         OSError: The disk is full.
@@ -76,7 +77,7 @@ def read_slice(folder: Folder, blobs: BlobStore, name: str) -> StoredSlice | Non
     """Returns the slice of the participant with this name, or None if there is none.
 
     Raises:
-        RejectedPayload: One of its files is damaged.
+        RejectedPayload: The index file or one of the packets is corrupt.
     """
     file = folder.read(slice_file(name))
     if file is None:
@@ -91,5 +92,5 @@ def read_slice(folder: Folder, blobs: BlobStore, name: str) -> StoredSlice | Non
 
 
 def slice_file(name: str) -> str:
-    """Returns the name of a participant's file."""
+    """Returns the name of a participant's index file."""
     return f"slice-{digest_of(name.encode())[:32]}"

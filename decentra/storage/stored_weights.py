@@ -1,6 +1,6 @@
-"""Finds the newest weights that a host or a peer has left in its folder. No network.
+"""Finds the newest weights stored in the directory of a host or a peer. No network.
 
-Nothing here writes to that folder, so it may be a backup, or be read twice at the same time.
+This module never writes to the directory, so it is safe to use on a backup or concurrently.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ def newest_on_disk(
     entries: Mapping[int, log.Entry],
     has_blob: Callable[[Digest], bool],
 ) -> tuple[FragmentFiles, log.FragmentState]:
-    """Finds the newest weights of a fragment that the disk has.
+    """Finds the newest weights of a fragment that can be rebuilt from disk.
 
-    A process that was killed has stored more updates than its state file lists, and perhaps fewer
-    than the log has.
+    If a process was killed, its directory may contain more updates than the state file lists, but
+    fewer than the log does.
 
     Args:
         files: The fragment's files according to the state file.
         newest: The fragment's newest state in the log.
-        entries: The recent entries of that log, verified, by their numbers.
-        has_blob: Tells whether an update is on the disk.
+        entries: The recent, verified log entries, by number.
+        has_blob: Returns whether an update is on disk.
 
     Returns:
-        The files with these further updates, and the state that they lead to. If that is not
-        `newest`, it still has the token counts of `newest`.
+        `files` extended with the additional updates, and the fragment state after those updates. If
+        that state is older than `newest`, it still has the token counts of `newest`.
 
     Raises:
         IntegrityError: The files contradict the entries.
@@ -71,7 +71,7 @@ def newest_on_disk(
 def _check_files(
     files: FragmentFiles, newest: log.FragmentState, entries: Mapping[int, log.Entry]
 ) -> None:
-    """Raises `IntegrityError` unless the recent entries name the weights that the files lead to."""
+    """Raises `IntegrityError` unless the newest weights in `files` appear in the recent entries."""
     named = set()
     for number, entry in entries.items():
         moved = log.fragment_states_after({files.fragment: newest}, number, entry)
@@ -79,6 +79,6 @@ def _check_files(
         named |= {state.weights for state in states if state.fragment == files.fragment}
     if files.newest_weights not in named:
         raise IntegrityError(
-            f"the stored weights of {files.fragment} are not among the recent ones of the log; "
-            "restore the folder from your backup, or pull from another peer's"
+            f"the stored weights of {files.fragment} do not match any recent log entry; "
+            "restore the folder from your backup, or pull from another peer's folder"
         )

@@ -1,7 +1,7 @@
-"""A safetensors file with a checksum, which is written and read one tensor at a time.
+"""Writes and reads checksummed safetensors files, one tensor at a time.
 
-The library's writer needs all tensors in host memory at once, and a peer with a large GPU has not
-planned for that.
+The safetensors writer needs all tensors in host memory at once, which the memory plan of a peer
+with a large GPU does not allow for.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ READ_BYTES = 1 << 20
 def encode_tensors(
     shapes: Mapping[str, Sequence[int]], tensors: Iterable[Tensor], metadata: Mapping[str, str]
 ) -> Iterator[Buffer]:
-    """Yields the parts of a file.
+    """Yields the bytes of a safetensors file: the header, each tensor, and the checksum.
 
     Args:
         shapes: The name and the shape of each tensor.
-        tensors: Their values in the same order, on any device. They are stored in fp32.
-        metadata: Goes into the header.
+        tensors: The tensors in the order of `shapes`, on any device. They are stored in fp32.
+        metadata: Metadata to store in the header.
     """
     header = _encode_header(shapes, metadata)
     checksum = zlib.crc32(header)
@@ -46,11 +46,11 @@ def encode_tensors(
 
 
 def open_tensors(path: Path) -> safe_open:
-    """Verifies such a file, and returns the library's reader for it.
+    """Verifies the checksum of a file from `encode_tensors`, and opens it with safetensors.
 
     Raises:
         IntegrityError: The file is damaged.
-        OSError: It cannot be read.
+        OSError: The file cannot be read.
     """
     checksum = 0
     num_bytes = path.stat().st_size - CHECKSUM_BYTES

@@ -234,7 +234,7 @@ def test_an_older_format_is_refused_with_advice(path: Path) -> None:
         f"PRAGMA application_id = {0x44454354}",
         "PRAGMA user_version = 2",
     )
-    advice = "begin a run here with 'decentra init NEW --model FOLDER'"
+    advice = "start a new run with 'decentra init NEW --model FOLDER'"
     with pytest.raises(VersionMismatch, match=advice):
         LogStore(path)
 
