@@ -1,4 +1,4 @@
-"""A run from the outside: `creating`, `reading` and `exporting` it.
+"""Creates, reads and exports runs; see the subpackages `creating`, `reading` and `exporting`.
 
-The modules beside them serve a peer too: its admission, its folders, and `loading` its model.
+The top-level modules are also used by peers, for admission, state directories and model loading.
 """

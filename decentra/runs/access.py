@@ -1,4 +1,4 @@
-"""Admits a peer to a run, and connects it to the other peers."""
+"""Obtains a peer's admission to a run, and connects the peer to the other peers."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ if TYPE_CHECKING:  # hivemind is not installed on every platform
 KNOWN_PEERS_FILE = "known-peers.json"  # in a peer's state directory
 
 MAX_LAYOUT_BYTES = 64 << 20
-HOST = PeerId("the host")  # as a source of blobs, whatever its id is
+HOST = PeerId("the host")  # a placeholder for the host as a blob source, instead of its real id
 GENERIC_USER_NAMES = frozenset(
     {"root", "user", "admin", "ubuntu", "debian", "ec2-user", "pi", "jovyan", "runner", "docker"}
 )
@@ -59,7 +59,7 @@ T = TypeVar("T")
 
 
 def default_peer_name() -> str:
-    """Returns the user's name, or the machine's if the user's is generic."""
+    """Returns the user name, or the hostname if the user name is generic, such as "root"."""
     with suppress(OSError, KeyError, ImportError):  # a container's user may have no name
         user = getpass.getuser()
         if user not in GENERIC_USER_NAMES:
@@ -74,18 +74,19 @@ async def retry(
     events: EventSink,
     progress: Callable[[], int] = lambda: 0,
 ) -> T:
-    """Repeats a request to the host, with backoff, and returns its result.
+    """Retries a request to the host with exponential backoff, and returns its result.
 
     Args:
         request: Makes one attempt.
-        retry_for_s: The time from the first failure after which the last error is raised.
-        events: Gets an event for each failed attempt.
-        progress: Returns a count, such as of bytes. If it has changed, that time begins again.
-            So it does whenever the host answers that it is busy.
+        retry_for_s: How long to keep retrying after the first failure, before raising the last
+            error.
+        events: Receives an event for each failed attempt.
+        progress: Returns a progress counter, such as the bytes downloaded. The retry period
+            restarts whenever the counter has changed or the host reports that it is busy.
 
     Raises:
-        Unreachable: The host still does not answer.
-        DuplicateProcess: The host still takes an earlier process of this peer for a running one.
+        Unreachable: The host is still not responding.
+        DuplicateProcess: The host still considers an earlier process of this peer to be running.
     """
     loop = asyncio.get_running_loop()
     last_progress = None
@@ -112,15 +113,15 @@ class RunAccess:
     """An admitted peer's connection to its run.
 
     Attributes:
-        invite: The invite that it joined with.
+        invite: The invite that the peer joined with.
         manifest: The run's verified manifest.
         layout: The run's verified layout.
         key: The peer's identity.
         trust: Verifies the signatures of the run.
         client: Calls the averaging service with the peer's credentials.
         process: A random id that differs each time the peer starts.
-        is_returning: An earlier process of this peer was admitted before.
-        pipes: Carries the client's connections if the host has no open port.
+        is_returning: Whether an earlier process of this peer has already been admitted.
+        pipes: Tunnels the client's connections if the host has no open port.
     """
 
     invite: Invite
@@ -137,12 +138,13 @@ class RunAccess:
 async def check_admission(
     invite: Invite, config: PeerConfig, root: Path, events: EventSink, retry_for_s: float
 ) -> bool:
-    """Asks the host whether `open_access` would succeed, without using up the invite.
+    """Checks with the host whether `open_access` would succeed, without consuming the invite.
 
-    It takes and raises what `open_access` does. A returning peer does not wait for the host.
+    The arguments and exceptions are the same as for `open_access`. A peer that was admitted before
+    does not wait for an unreachable host.
 
     Returns:
-        Whether this is a new peer, which the host would admit.
+        True for a new peer that the host would admit, and False for a returning peer.
     """
     key = load_key(root / KEY_FILE) if (root / KEY_FILE).is_file() else Keypair.generate()
     trust = TrustChain(invite.run_id, invite.run_public)
@@ -179,16 +181,17 @@ async def open_access(
     events: EventSink,
     retry_for_s: float,
 ) -> RunAccess:
-    """Fetches and verifies a run's manifest, and gets this peer admitted.
+    """Fetches and verifies a run's manifest, and requests admission for this peer.
 
-    While the service is away, a returning peer continues with what it has on disk.
+    If the service is unreachable, a returning peer continues with the manifest and credentials on
+    its disk.
 
     Args:
-        stack: Closes the client.
-        invite: Leads to the run.
+        stack: The exit stack that closes the client.
+        invite: The invite to the run.
         config: The peer's settings.
-        root: Its state directory.
-        events: Gets an event for each failed attempt.
+        root: The peer's state directory.
+        events: Receives an event for each failed attempt.
         retry_for_s: How long to retry.
 
     Raises:
@@ -220,7 +223,7 @@ async def open_access(
         except DecentraError as error:
             if stored_manifest is None or not is_returning:
                 raise
-            events.emit("waiting", reason=f"{error}; going on with what this peer has")
+            events.emit("waiting", reason=f"{error}; continuing from this peer's saved state")
             return stored_manifest
         folder.replace(MANIFEST_FILE, manifest.to_bytes())
         folder.replace(CREDENTIALS_FILE, client.credentials)
@@ -259,7 +262,7 @@ def _stored_manifest(folder: Folder, run: RunId) -> Manifest | None:
 
 
 async def _fetch_layout(manifest: Manifest, client: AveragingClient, folder: Folder) -> Layout:
-    """Returns the layout from the peer's folder, or else from the host."""
+    """Returns the layout from the peer's directory, downloading it from the host if necessary."""
     data = folder.read(LAYOUT_FILE) or b""
     if digest_of(data) != manifest.layout_digest:
         request = GetBlob(manifest.layout_digest)
@@ -269,7 +272,7 @@ async def _fetch_layout(manifest: Manifest, client: AveragingClient, folder: Fol
 
 
 def host_downloader(client: AveragingClient) -> Downloader:
-    """Returns a downloader whose only source is `HOST`, for a party that has no log yet."""
+    """Returns a downloader that uses only `HOST`, for a client that does not have the log yet."""
     return Downloader(lambda _source, request, take: client.get_blob(request, take))
 
 
@@ -283,13 +286,13 @@ async def gossip_network(
     config: PeerConfig,
     events: EventSink,
 ) -> AsyncIterator[GossipNetwork]:
-    """Runs this peer's p2p node, and saves the peers that it knows for its next start.
+    """Runs this peer's p2p node, and on exit saves the known peers for the next start.
 
     Args:
         root: The peer's state directory.
-        invite: Names the run and its bootstrap nodes.
-        config: Has the addresses to listen on and to announce.
-        events: Gets the node's events.
+        invite: The invite, which specifies the run and its bootstrap nodes.
+        config: The peer's settings, with the addresses to listen on and to announce.
+        events: Receives the node's events.
 
     Raises:
         ConfigError: An address is invalid, or its port is taken.
@@ -328,7 +331,7 @@ def _read_known_peers(folder: Folder) -> list[str]:
 
 
 def _contact_addresses(folder: Folder) -> list[str]:
-    """Returns the addresses of the run's peers, which are saved even if the process is killed."""
+    """Returns the peer addresses from the contacts file, which survives a killed process."""
     addresses: list[str] = []
     for contact in read_contacts(folder):
         if not is_hidden(contact.addresses):

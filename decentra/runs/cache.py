@@ -1,6 +1,6 @@
-"""The folder in which this machine caches the files of a run's model. No network.
+"""Locates this machine's cache of a run's model files. No network.
 
-`decentra.runs.reading.fetch` fills it, and the trainer reads it.
+`decentra.runs.reading.fetch` fills the cache, and the trainer reads from it.
 """
 
 from __future__ import annotations
@@ -14,16 +14,19 @@ from decentra.errors import ConfigError
 from decentra.hub.auxiliary_files import files_to_fetch, small_files_to_fetch
 from decentra.ids import RunId
 
-MODEL_MANIFEST = "model.manifest"  # written beside the folder once all small files are in it
+MODEL_MANIFEST = "model.manifest"  # written next to the folder once all small files are cached
 
 
 def run_state_dir(run: RunId) -> Path:
-    """Returns the folder below which this user's machine keeps everything about a run."""
+    """Returns the directory that holds all of this user's local data for a run."""
     return platformdirs.user_state_path("decentra") / run[:16]
 
 
 def peers_folder(run: RunId) -> Path:
-    """Returns the folder of the default state directories. An organiser chooses their names."""
+    """Returns the parent directory of the peers' default state directories.
+
+    They have a separate parent because their names are chosen by the organiser.
+    """
     return run_state_dir(run) / "peers"
 
 

@@ -1,7 +1,9 @@
-"""Says how much of each trainer's rows is in the weights of a sync run. No I/O.
+"""Reports coverage: the fraction of each peer's training that was merged into the weights.
 
-`status`, the page, `join`, `pull` and the model card all show `report_coverage`. Its commands name
-the organiser's folder as RUN_DIR, which `with_folder` fills in.
+Coverage is defined for synchronous runs, in which every round merges one slice (a fixed range of
+local steps) from each peer. `status`, the web page, `join`, `pull` and the model card all display
+`report_coverage`. Commands suggested in a report use the placeholder RUN_DIR for the organiser's
+directory, which `with_folder` fills in. No I/O.
 """
 
 from __future__ import annotations
@@ -21,7 +23,8 @@ from decentra.runtime.system import shell_command
 from decentra.runtime.units import format_rounds
 
 MIN_COVERAGE = 0.9
-# A delta may be twice as long as its counted steps suggest, so a smaller excess costs little.
+# Clipping allows twice the norm expected from the counted steps, so a peer loses little unless
+# fewer than half of its steps are counted.
 MIN_COUNTED_FRACTION = 0.5
 LONG_SLICE_STEPS = 100  # tests/bench/LOG.md, 30 December 2026
 MAX_LISTED_PEERS = 16
@@ -31,15 +34,15 @@ _ORDER = re.compile(r"(:\s+decentra \w+) RUN_DIR")  # no peer's name has a colon
 
 
 class CoverageReport(TypedDict):
-    """The coverage of one round's weights. All of it is empty in an async run."""
+    """The coverage of one round's weights. All fields are empty for an asynchronous run."""
 
-    coverage: dict[str, float]  # by name: how much of its slices so far counts, from 0 to 1
-    coverage_warnings: list[str]  # whose rows are lacking, and what the organiser can do
-    unfinished: str  # says so if the round is not the last of its budget
+    coverage: dict[str, float]  # by peer name: the merged fraction of its slices, from 0 to 1
+    coverage_warnings: list[str]  # peers with low coverage, and what the organiser can do
+    unfinished: str  # a notice if the round is not the last one of the training budget
 
 
 def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageReport:
-    """Reports on the weights after `num_rounds` rounds; by default on the newest."""
+    """Returns the coverage of the weights after `num_rounds` rounds (default: the newest)."""
     if not state.manifest.is_sync:
         return CoverageReport(coverage={}, coverage_warnings=[], unfinished="")
     num_rounds = len(state.closed_rounds[:num_rounds])
@@ -54,7 +57,7 @@ def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageR
     warnings = [_describe_lack(state, name, num_rounds) for name in lacking[:MAX_WARNED_PEERS]]
     if others := lacking[MAX_WARNED_PEERS:]:
         listed = _list_coverage({name: coverage[name] for name in others})
-        warnings.append(f"The model also lacks training of others. It has: {listed}.")
+        warnings.append(f"Training from other peers is also missing. Their coverage: {listed}.")
     num_expected = state.manifest.stop.peers or 0
     if num_rounds and len(coverage) < num_expected:
         num_unknown = num_expected - len(coverage)
@@ -69,7 +72,7 @@ def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageR
 def without_experts(
     report: CoverageReport, state: RunState, experts: Sequence[int]
 ) -> CoverageReport:
-    """Returns the report once these experts are reset: owners keep the part that they have left."""
+    """Returns the report with each peer's coverage scaled by its fraction of experts not reset."""
     coverage = dict(report["coverage"])
     for share in state.shares():
         if share.name in coverage:
@@ -78,16 +81,14 @@ def without_experts(
 
 
 def describe_coverage(coverage: Mapping[str, float]) -> str:
-    """Returns a line with the `coverage` of a report, or "" if it is empty."""
+    """Formats a report's `coverage` as one line, or returns "" if it is empty."""
     if not coverage:
         return ""
-    return (
-        f"coverage, the part of each peer's training so far that counts: {_list_coverage(coverage)}"
-    )
+    return f"coverage (the merged fraction of each peer's training): {_list_coverage(coverage)}"
 
 
 def bound_notices(state: RunState) -> dict[str, str]:
-    """Returns by name a notice for each trainer that declares far more steps than count."""
+    """Returns a notice, by name, for each trainer that declares far more steps than are counted."""
     notices = {}
     for name, fraction in roster.counted_fractions(state).items():
         size = state.participants[name].data_size
@@ -96,16 +97,17 @@ def bound_notices(state: RunState) -> dict[str, str]:
         rows = f" on {size.num_rows:,} rows" if size.num_rows else ""
         notices[name] = (
             f"{name} declares {size.num_steps:,} steps{rows}, far more than most peers. Its deltas "
-            f"are clipped as if it made {fraction * size.num_steps:,.0f}, so much of its training "
+            f"are clipped as if it took {fraction * size.num_steps:,.0f}, so much of its training "
             f"may be lost. {advise_to_allow(name)}"
         )
     return notices
 
 
 def advise_on_rounds(state: RunState) -> list[str]:
-    """Returns a warning, before round 1, if the peers would drift far apart within a slice.
+    """Returns a warning, before round 1, if peers would take too many local steps per round.
 
-    Own loops get none: whole epochs in a round are usual for them.
+    Runs with custom training loops get no warning, because they commonly train whole epochs per
+    round.
     """
     sizes = [each.data_size for each in state.participants.values() if each.data_size]
     if state.num_rounds or state.is_stopping or len(sizes) < 2:
@@ -122,14 +124,14 @@ def advise_on_rounds(state: RunState) -> list[str]:
 
 
 def with_folder(text: str, run_dir: Path | None) -> str:
-    """Puts the run's folder, if it is known, into the commands that a text names."""
+    """Replaces RUN_DIR in the commands in `text` with the run's directory, if it is known."""
     if run_dir is None:
         return text
     return _ORDER.sub(lambda order: f"{order[1]} {shell_command(run_dir)}", text)
 
 
 def _trainers(state: RunState) -> list[str]:
-    """An invited name may have come as a storage peer, which has no rows."""
+    """Returns the participants' names, except those that joined in a role other than trainer."""
     members = {name: state.member_named(name) for name in state.participants}
     return [name for name, member in members.items() if not member or member.role is Role.TRAINER]
 
@@ -138,7 +140,7 @@ def _list_coverage(coverage: Mapping[str, float]) -> str:
     lowest = sorted(coverage, key=lambda name: (coverage[name], name))[:MAX_LISTED_PEERS]
     listed = [f"{name} {coverage[name]:.0%}" for name in lowest]
     if len(coverage) > len(listed):
-        listed.append(f"{len(coverage) - len(listed)} more with at least as much")
+        listed.append(f"{len(coverage) - len(listed)} more with equal or higher coverage")
     return ", ".join(listed)
 
 
@@ -158,7 +160,7 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
     participant = state.participants[name]
     lack = f"The model has {roster.coverage(state, name, num_rounds):.0%} of the training of {name}"
     if roster.is_dismissed(state, participant):
-        return f"{lack}, whom the organiser has shut out."
+        return f"{lack}, whom the organiser has excluded."
 
     slices = roster.kept_slices(state, name)
     owed = roster.expected_rounds(state, name, num_rounds)
@@ -176,7 +178,7 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
     lines = [f"{lack}: {', and '.join(causes)}."]
     lacking = [number for number in owed if slices[number - 1] is None]
     delivered = [fraction for fraction in kept if fraction is not None]
-    # Honest peers are clipped now and then, which is no reason to go back further.
+    # Honest peers are clipped occasionally, which does not justify rolling back further.
     if not lacking or fmean(delivered or [1]) < MIN_COVERAGE:
         lines.append(_explain_cuts(state, participant))
         lacking = [number for number in owed if (slices[number - 1] or 0.0) < MIN_COVERAGE]
@@ -185,7 +187,11 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
 
 
 def _advise_to_train_again(state: RunState, name: str, lacking_rounds: Sequence[int]) -> str:
-    """A rollback into an earlier budget would discard the later ones, and not train them again."""
+    """Returns advice on how to repeat the rounds in which a peer's training is missing.
+
+    Rounds from before the last `resume` are ignored. Rolling back to one of them would discard the
+    later training budgets without repeating them.
+    """
     first = next((number for number in lacking_rounds if number > state.resumed.num_rounds), None)
     if first is None:
         return ""
@@ -203,15 +209,15 @@ def _advise_to_train_again(state: RunState, name: str, lacking_rounds: Sequence[
 
 def _explain_cuts(state: RunState, participant: log.Participant) -> str:
     if participant.name in state.allowed or not state.manifest.outer.clipping:
-        return "Its deltas are not compared with the others' now."
+        return "Its deltas are no longer compared with those of other peers."
     return (
-        "It may have many rows or other topics, have changed its rows or ended its loop early, "
-        f"or be hostile. {advise_to_allow(participant.name)}"
+        "It may have much more data or different topics, may have changed its data or ended its "
+        f"loop early, or may be malicious. {advise_to_allow(participant.name)}"
     )
 
 
 def advise_to_allow(name: str) -> str:
-    """Returns the risk of `decentra allow`, and the command for this peer."""
+    """Returns the `decentra allow` command for this peer, with a warning about its risk."""
     return (
         "Without clipping it could spoil the model, so the organiser should exempt only "
         f"someone trusted:{_order('allow', name)}"
@@ -219,5 +225,5 @@ def advise_to_allow(name: str) -> str:
 
 
 def _order(kind: str, *arguments: object) -> str:
-    """A command has its own line, so that a terminal does not wrap it."""
+    """Formats an admin command on a separate line, so that a terminal does not wrap it."""
     return f"\n    {shell_command('decentra', kind, 'RUN_DIR', *arguments)}"

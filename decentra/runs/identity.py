@@ -1,4 +1,4 @@
-"""Decides from an invite and `--name` who a peer is. No network."""
+"""Determines a peer's name from its invite and `--name`. No network."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from decentra.runs.run_dir import read_invites
 
 
 def identify(text: str, config: PeerConfig) -> tuple[Invite, PeerConfig]:
-    """Returns a peer's invite, and its settings with the name on that invite.
+    """Returns a peer's invite, and its settings updated with the name from that invite.
 
     Args:
-        text: As for `read_invites`. Of several invites, the peer's name chooses one.
+        text: See `read_invites`. If it contains several invites, the peer's name selects one.
         config: The peer's settings.
 
     Raises:
@@ -38,7 +38,7 @@ def identify(text: str, config: PeerConfig) -> tuple[Invite, PeerConfig]:
 
 
 def name_on(invite: Invite) -> str | None:
-    """Returns the name on an invite, if it has one, in a form that is safe as a folder's name."""
+    """Returns the invite's peer name, sanitised for use as a directory name, or None."""
     try:
         name = token_of(invite).name
     except Refused:  # an open run has no token, and the host refuses a forged one

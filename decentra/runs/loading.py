@@ -1,4 +1,4 @@
-"""Loads the model of a run so that it fits this machine, and prints what it needs."""
+"""Loads a run's model to fit this machine's memory, and prints the resource requirements."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ DTYPES: dict[Precision, torch.dtype] = {
 
 
 def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
-    """Returns the plan for a process that is about to train: alone, or as a rank of torchrun.
+    """Returns the device plan for a training process, standalone or as a torchrun rank.
 
     Raises:
         ConfigError: The machine lacks the requested device, or the model does not fit.
@@ -93,7 +93,7 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
 
 @contextmanager
 def mapping_out_of_memory(plan: DevicePlan) -> Iterator[None]:
-    """Turns a failed allocation in a block into `OutOfMemory`, with the plan's fallback."""
+    """Converts allocation failures in a block into `OutOfMemory`, with the plan's fallback."""
     try:
         yield
     except Exception as error:
@@ -107,17 +107,17 @@ def mapping_out_of_memory(plan: DevicePlan) -> Iterator[None]:
 
 
 def own_device(plan: DevicePlan) -> torch.device:
-    """Returns the device of this process in a plan, and makes it the current one."""
+    """Activates and returns the device that the plan assigns to this process."""
     return devices.activate(plan.device)
 
 
 def building_device(plan: DevicePlan) -> torch.device:
-    """Returns where a model is built. One that is to be sharded may not fit this rank's device."""
+    """Returns the device to build the model on. FSDP uses the CPU, as the model may not fit."""
     return CPU if plan.strategy == "fsdp" else own_device(plan)
 
 
 def print_plan(manifest: Manifest, plan: DevicePlan, *, is_peer: bool) -> None:
-    """Prints the reasons of a plan, and the disk and the traffic that a peer needs."""
+    """Prints the plan's explanation and, for a peer, the expected disk and network usage."""
     print(*plan.reasons, sep="\n", file=sys.stderr)
     if not is_peer:
         return
@@ -126,7 +126,7 @@ def print_plan(manifest: Manifest, plan: DevicePlan, *, is_peer: bool) -> None:
         f"it keeps up to {format_bytes(need['disk_bytes'])} on disk; a round sends up to "
         f"{format_bytes(need['up_bytes_per_round'])} "
         f"and receives {format_bytes(need['down_bytes_per_round'])}; "
-        "with an open port it also passes updates on",
+        "with an open port it also forwards updates to other peers",
         f"it writes {describe_writes(manifest, need['written_bytes_per_round'])} to disk",
         sep="\n",
         file=sys.stderr,
@@ -135,7 +135,7 @@ def print_plan(manifest: Manifest, plan: DevicePlan, *, is_peer: bool) -> None:
 
 
 def print_adoption_notice(manifest: Manifest, plan: DevicePlan) -> None:
-    """Prints the memory that a peer needs if it adopts all that fits, if that is notably more."""
+    """Prints the memory needed if the peer adopts unassigned experts, if it is notably higher."""
     if manifest.placement.has_fixed_shares or plan.max_held_experts is None:
         return
     largest = replace(plan.workload, num_experts=plan.max_held_experts)
@@ -143,7 +143,7 @@ def print_adoption_notice(manifest: Manifest, plan: DevicePlan) -> None:
     max_bytes = peer_memory(manifest, largest).total_bytes
     if max_bytes > NOTABLE_GROWTH * usual_bytes:
         print(
-            f"it adopts experts that no other peer trains, up to {plan.max_held_experts} in all, "
+            f"it may adopt experts that no peer trains, up to {plan.max_held_experts} in all, "
             f"and then needs up to {format_gib(max_bytes)}; "
             f"--num-experts {plan.workload.num_experts} prevents that",
             file=sys.stderr,
@@ -152,7 +152,7 @@ def print_adoption_notice(manifest: Manifest, plan: DevicePlan) -> None:
 
 
 def storage_of(workload: Workload, folder: Path) -> FrozenStorage:
-    """Returns how frozen experts are kept. `folder` is for those that are mapped from disk."""
+    """Returns the storage settings for frozen experts. `folder` holds memory-mapped experts."""
     return FrozenStorage(
         workload.bits,
         is_offloaded=workload.place == "host",
@@ -169,19 +169,21 @@ def load_base(
     dtype: torch.dtype = torch.float32,
     **arguments: Any,
 ) -> PreTrainedModel:
-    """Loads a model from its files, to be left frozen.
+    """Loads a base model whose weights will stay frozen.
 
     Args:
         source: A folder, or `name@commit` on the Hub.
-        storage: The bits and the place of the experts, or else the bits of the whole model.
-        separates_experts: Each expert gets tensors of its own. Otherwise transformers loads it.
-        device: Where it computes.
-        dtype: What it computes in.
-        **arguments: For transformers, such as `attn_implementation`.
+        storage: The bit width and location of the experts. If `separates_experts` is False, the bit
+            width applies to the whole model.
+        separates_experts: Whether to give each expert separate tensors. If False, transformers
+            loads the model.
+        device: The compute device.
+        dtype: The compute dtype.
+        **arguments: Arguments for transformers, such as `attn_implementation`.
 
     Raises:
-        ConfigError: transformers does not know the model.
-        IntegrityError: Its files are damaged.
+        ConfigError: transformers does not support the model.
+        IntegrityError: The model's files are corrupt.
     """
     if not separates_experts:
         return load_model(source, **precision_arguments(storage.bits, device, dtype) | arguments)
@@ -200,14 +202,14 @@ def load_base(
 
 
 def _load_frozen_tensors(model: PreTrainedModel, folder: Path) -> None:
-    """Loads the tensors that are not in a run's log, and freezes them.
+    """Loads and freezes the tensors that the run does not train.
 
     Args:
-        model: From `build_empty`.
-        folder: The run's files.
+        model: A model from `build_empty`.
+        folder: The folder with the run's files.
 
     Raises:
-        IntegrityError: They are not tensors of this model.
+        IntegrityError: The stored tensors do not match the model.
     """
     if not (folder / FROZEN_WEIGHTS_FILE).is_file():
         return
@@ -225,7 +227,7 @@ def _load_frozen_tensors(model: PreTrainedModel, folder: Path) -> None:
 
 
 def model_source(manifest: Manifest, folder: Path) -> Path | str:
-    """Returns where a run's configuration and frozen weights are: on the Hub, or in its folder."""
+    """Returns the source of a run's configuration and frozen weights: the Hub or `folder`."""
     return manifest.hub if manifest.is_adapter and manifest.hub else folder
 
 
@@ -233,18 +235,18 @@ def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **argumen
     """Returns the model that a peer of a recipe run trains. `Swarm` loads the newest weights.
 
     Args:
-        manifest: The run.
-        folder: Its fetched files.
-        plan: Gives the device, and the precision of frozen weights.
+        manifest: The run's manifest.
+        folder: The folder with the run's downloaded files.
+        plan: The device plan, which sets the device and the precision of frozen weights.
         **arguments: Arguments of `from_pretrained`, which override the plan.
 
     Returns:
-        The model with its initial weights. Only the trainable weights of a checkpoint are zero,
-        since they come through the log.
+        The model with its initial weights. The exception is a run that trains a checkpoint without
+        an adapter: its trainable weights are zero until they are loaded from the run.
 
     Raises:
         ConfigError: The model cannot be loaded with these arguments.
-        IntegrityError: The run's files do not fit each other.
+        IntegrityError: The run's files are inconsistent.
     """
     is_loaded_whole = manifest.is_adapter and not manifest.has_experts
     if "quantization_config" in arguments and not is_loaded_whole:
@@ -269,7 +271,7 @@ def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **argumen
 
 
 def has_own_precision(arguments: Mapping[str, Any]) -> bool:
-    """Returns whether arguments of `from_pretrained` choose the precision of the weights."""
+    """Returns whether these `from_pretrained` arguments set the precision of the weights."""
     return "quantization_config" in arguments or "dtype" in arguments
 
 
@@ -277,7 +279,7 @@ def add_run_adapter(model: PreTrainedModel, manifest: Manifest, folder: Path) ->
     """Returns a base model with the adapter of the run whose files are in `folder`.
 
     Raises:
-        IntegrityError: The adapter is not LoRA, or is larger than the manifest announces.
+        IntegrityError: The adapter is not LoRA, or is larger than the manifest declares.
     """
     adapter = load_adapter_config(folder / "adapter")
     if adapter.peft_type != "LORA":
@@ -304,10 +306,10 @@ def load_for_inference(source: Path | str, base: str | None = None) -> Model:
 
     Args:
         source: A folder, or `name@commit` on the Hub.
-        base: Replaces the base model that an adapter names.
+        base: Overrides the base model in the adapter's configuration.
 
     Raises:
-        ConfigError: It cannot be loaded, or does not fit.
+        ConfigError: The model cannot be loaded, or does not fit in memory.
     """
     folder = Path(source)
     if (folder / ADAPTER_CONFIG).is_file():
@@ -319,10 +321,10 @@ def load_for_inference(source: Path | str, base: str | None = None) -> Model:
 
 
 def base_of_adapter(folder: Path) -> str:
-    """Returns the base model that an adapter names: a folder, or `name[@commit]` on the Hub.
+    """Returns an adapter's base model: a folder, or `name[@commit]` on the Hub.
 
     Raises:
-        ConfigError: It names none.
+        ConfigError: The adapter's configuration does not specify a base model.
     """
     adapter = load_adapter_config(folder)
     base = adapter.base_model_name_or_path
@@ -335,9 +337,9 @@ def _load_adapted(folder: Path, base: str) -> Model:
     adapter = load_adapter_config(folder)
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
 
-    with adapter_view(folder, load_model_config(base)):  # refuses before the base model is loaded
+    with adapter_view(folder, load_model_config(base)):  # validates before loading the base model
         model = _load_fitting(base)
-    if adapts_experts and named_projections(model):  # its experts are packed
+    if adapts_experts and named_projections(model):  # the base model's experts are packed
         add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
         load_adapter(model, adapter, folder)
         return model
@@ -348,7 +350,7 @@ def _load_adapted(folder: Path, base: str) -> Model:
 
 def _load_fitting(source: Path | str) -> PreTrainedModel:
     meta_model = build_meta_model(load_model_config(source))
-    if Path(source).is_dir():  # a wrong config.json should not pass for a lack of memory
+    if Path(source).is_dir():  # do not misreport a wrong config.json as too little memory
         with TensorFiles(Path(source)) as weights:
             check_fits_weights(meta_model, weights)
     has_experts = why_experts_stay_fused(meta_model) is None

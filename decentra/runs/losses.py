@@ -1,4 +1,4 @@
-"""Says which of the peers' reported losses describe a run's weights, and warns of them. No I/O."""
+"""Selects the reported losses that apply to a run's weights, and builds loss warnings. No I/O."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.loss_trend import describe_divergence
 from decentra.protocol.run_state import RunState
 
-# A loss is out of date if the run has since made as many rounds again, and these on top.
+# A loss from round r is stale once the newest report is beyond round 2 * r + OUT_OF_DATE_ROUNDS.
 OUT_OF_DATE_ROUNDS = 20
 EARLIER_ROUND = "'decentra history' plots the losses, and 'pull --round' gets an earlier round."
 UNCHECKED = (
     "No peer has reported a loss, so nobody has checked this model. Test it before you use it. "
-    "A loop reports with swarm.log or swarm.evaluate, and a Trainer with logging_steps or do_eval."
+    "A custom loop reports losses with swarm.log or swarm.evaluate, and a Trainer with "
+    "logging_steps or do_eval."
 )
 
 
@@ -29,11 +30,13 @@ def newest_of_each(evaluations: Iterable[PeerEvaluation]) -> list[PeerEvaluation
 def without_discarded(
     evaluations: Iterable[PeerEvaluation], state: RunState, num_rounds: int | None = None
 ) -> list[PeerEvaluation]:
-    """Returns the records that were measured on a round's weights or on their ancestors.
+    """Returns the records measured on a round's weights or their ancestors.
+
+    Records from rounds that were discarded by a rollback are dropped.
 
     Args:
-        evaluations: The records of any branch.
-        state: The run.
+        evaluations: Records from any branch. Each rollback starts a new branch.
+        state: The run's state.
         num_rounds: The round of the weights. Default: the newest.
     """
     of_round = state.num_rounds if num_rounds is None else num_rounds
@@ -47,8 +50,9 @@ def without_discarded(
 def current_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
     """Returns the records whose held-out losses describe the run's weights.
 
-    In a sync run, they have the log's scores: those of the result, and until then each peer's
-    newest. In an async run they are the peers' last reports, unless those are out of date.
+    In a synchronous run, the losses are taken from the log: from the result round once it is
+    chosen, and from each peer's newest validation until then. In an asynchronous run, the records
+    are the peers' latest reports, excluding stale ones.
     """
     if state.manifest.is_sync:
         scored = [_with_score(item, state) for item in newest]
@@ -75,7 +79,7 @@ def _with_score(evaluation: PeerEvaluation, state: RunState) -> PeerEvaluation:
 def warn_of_divergence(
     evaluations: Iterable[PeerEvaluation], state: RunState, num_rounds: int
 ) -> str:
-    """Returns a warning if the losses were far above their best after these rounds, or else ""."""
+    """Returns a warning if the losses at round `num_rounds` were far above their best, or ""."""
     reports = filter(_has_loss, evaluations)
     newest = newest_of_each(without_discarded(reports, state, num_rounds))
     newest_round = max((item.training_round for item in newest), default=0)
@@ -88,11 +92,11 @@ def warn_of_divergence(
 def warn_of_model(
     evaluations: Sequence[PeerEvaluation] | None, state: RunState, num_rounds: int
 ) -> str:
-    """Returns what `pull` says if a model has diverged or is unchecked, or else "".
+    """Returns the warning that `pull` prints for a diverged or unevaluated model, or "".
 
     Args:
-        evaluations: Each peer's oldest first; None if the source has no such records.
-        state: The run.
+        evaluations: The records, oldest first for each peer, or None if the source keeps none.
+        state: The run's state.
         num_rounds: The round of the model.
     """
     if evaluations is None or not num_rounds:
@@ -108,7 +112,10 @@ def _has_loss(evaluation: PeerEvaluation) -> bool:
 
 
 def _is_checked(evaluations: Sequence[PeerEvaluation], state: RunState, num_rounds: int) -> bool:
-    """Losses of the initial weights and of an earlier budget do not count."""
+    """Returns whether any peer has reported a loss within the current training budget.
+
+    Losses of the initial weights and losses from before a `resume` are ignored.
+    """
     rounds = [number for scores in state.scores.values() for number in scores if number]
     for item in filter(_has_loss, evaluations):
         if item.training_loss is not None or item.stats.loss_rise is not None:

@@ -1,4 +1,4 @@
-"""Refuses a mistyped model. It imports no heavy library, so a command can call it first."""
+"""Validates model names and paths. Has no heavy imports, so commands can fail early on typos."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from decentra.protocol.auth.invite import is_invite
 
 
 def check_model_source(source: str) -> None:
-    """Raises ConfigError unless this is a path that exists, an invite, or like owner/name."""
+    """Raises ConfigError unless `source` is an existing path, an invite or a Hub `owner/name`."""
     if not (_exists(source) or is_invite(source) or is_hub_name(source.partition("@")[0])):
         raise ConfigError(
             f"{source:.200}: no such folder; expected a model from 'decentra pull', an invite, "
@@ -19,7 +19,7 @@ def check_model_source(source: str) -> None:
 
 
 def check_base_model(model: str) -> None:
-    """Raises ConfigError for a path that does not exist, and cannot be a name on the Hub."""
+    """Raises ConfigError if `model` is neither an existing path nor a possible Hub name."""
     name = model.partition("@")[0]
     may_lack_owner = "/" not in name  # as with gpt2
     if not (_exists(model) or may_lack_owner or is_hub_name(name)):
@@ -30,5 +30,5 @@ def check_base_model(model: str) -> None:
 
 
 def _exists(path: str) -> bool:
-    """Unlike `Path.exists`, it does not raise for an invite, which is too long."""
+    """Returns whether a path exists. Unlike `Path.exists`, accepts long text such as an invite."""
     return os.path.exists(os.path.expanduser(path))

@@ -17,10 +17,10 @@ LAYOUT_FILE = "layout"
 CREDENTIALS_FILE = "credentials"
 RUN_KEY_FILE = "run-public-key"
 BLOBS_DIR = "blobs"
-FILES_DIR = "files"  # the small files of the run by their digests, for others that pull
-POSITIONS_DIR = "positions"  # the batches that each step of an own loop has consumed
+FILES_DIR = "files"  # the run's small files, by digest, served to others who pull
+POSITIONS_DIR = "positions"  # the batches consumed by each step of a custom training loop
 SHARE_FILE = "share"  # the number of experts that the peer owns
-WORK_FILE = "work"  # its steps, tokens and traffic so far
+WORK_FILE = "work"  # the peer's cumulative steps, tokens and traffic
 OPTIMIZER_FILE = "optimizer.safetensors"
 TRAINER_LOG_FILE = "trainer.log"
 CLAIM_FILE = ".decentra-peer"  # marks a folder in which a peer may replace and delete files
@@ -33,10 +33,10 @@ def state_dir(run: RunId, config: PeerConfig) -> Path:
 
 
 def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
-    """Returns `state_dir` for a peer that is about to write there.
+    """Returns `state_dir`, after checking that the peer can safely write there.
 
     Raises:
-        ConfigError: The folder that the user chose has files, and was not a peer's before.
+        ConfigError: The user-specified directory contains files and is not a peer's directory.
     """
     root = state_dir(run, config)
     if config.dir is None or (root / CLAIM_FILE).is_file():
@@ -56,7 +56,7 @@ def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
 
 
 def save_share_size(root: Path, num_experts: int) -> None:
-    """Saves the size of the peer's fixed share for its next process.
+    """Saves the number of experts permanently assigned to the peer, for use after a restart.
 
     Raises:
         OSError: The state directory `root` cannot be written.
@@ -65,7 +65,7 @@ def save_share_size(root: Path, num_experts: int) -> None:
 
 
 def owned_share_size(manifest: Manifest, config: PeerConfig) -> int:
-    """Returns the size of the fixed share that a peer has saved; 0 without one."""
+    """Returns the number of experts saved by `save_share_size`, or 0 if none was saved."""
     share_file = state_dir(manifest.run_id(), config) / SHARE_FILE
     try:
         return int(share_file.read_text())
@@ -74,9 +74,10 @@ def owned_share_size(manifest: Manifest, config: PeerConfig) -> int:
 
 
 def expected_share_size(manifest: Manifest, config: PeerConfig) -> int:
-    """Returns the number of experts that a peer will train, before the service assigns them.
+    """Predicts the number of experts that the service will assign to a peer.
 
-    A peer plans its memory and loads the model before it connects to the service.
+    A peer needs this estimate because it plans its memory and loads the model before it connects to
+    the service.
     """
     num_owned = owned_share_size(manifest, config)
     groups = manifest.expert_groups()

@@ -1,9 +1,9 @@
-"""Says what each peer of a sync run has gained from the weights of one round. No I/O.
+"""Reports how much one round of a synchronous run improves each peer's held-out loss. No I/O.
 
-`status`, the page, `join`, `pull` and the model card all show `result_table`.
+`status`, the web page, `join`, `pull` and the model card all display `result_table`.
 
-A peer with fewer steps than the run has rounds may miss a validated round, which then cannot be
-chosen.
+A peer with fewer steps than the run has rounds may skip the validation of a round. That round then
+cannot be chosen as the result.
 """
 
 from __future__ import annotations
@@ -21,40 +21,41 @@ from decentra.runtime.units import format_figure, format_some, format_table
 MAX_ROWS = 200
 MAX_NAMED_PEERS = 16
 TITLES = ("peer", "held-out loss before", "after", "coverage", "forgetting")
-COVERAGE_LEGEND = "Coverage is the part of a peer's training that is in the weights."
-FORGETTING_LEGEND = "Forgetting is the rise of the loss on general text."
+COVERAGE_LEGEND = "Coverage is the fraction of a peer's training that is merged into the weights."
+FORGETTING_LEGEND = "Forgetting is the increase in loss on general text."
 
 
 class PeerResult(TypedDict):
-    """One peer's figures, by its own account. None stands for one that it has not measured."""
+    """One peer's self-reported metrics. A metric is None if the peer has not measured it."""
 
     name: str
-    initial_loss: float | None  # the initial weights' loss on its held-out rows
+    initial_loss: float | None  # the loss of the initial weights on the peer's held-out rows
     loss: float | None  # this round's loss on the same rows
     coverage: float  # see `CoverageReport`
-    forgetting: float | None  # the rise of the loss on a general text
+    forgetting: float | None  # the increase in loss on general text
 
 
 class ResultReport(TypedDict):
-    """The figures of one round's weights."""
+    """The metrics of one round's weights."""
 
     round: int
     last_round: int
-    is_result: bool  # the run has ended, and has chosen this round
-    choice: str  # says which round the run has chosen, and why
+    is_result: bool  # whether the run has ended and chosen this round as its result
+    choice: str  # a sentence that states which round was chosen, and why
     peers: list[PeerResult]
-    warning: str  # names the peers that have gained nothing, and what to try
+    warning: str  # lists the peers whose loss did not improve, and suggests what to try
 
 
 def report_result(
     state: RunState, number: int, coverage: CoverageReport | None = None
 ) -> ResultReport:
-    """Reports on a closed round of a sync run.
+    """Returns the report for a completed round of a synchronous run.
 
     Args:
-        state: The run.
-        number: The round.
-        coverage: That of the weights, if they are not the round's own. Its losses then do not hold.
+        state: The run's state.
+        number: The round number.
+        coverage: The coverage of the weights, if they were modified after the round. The round's
+            losses are then omitted, because they no longer apply.
     """
     fractions = (coverage or report_coverage(state, number))["coverage"]
     peers = []
@@ -75,9 +76,10 @@ def report_result(
 
 
 def report_alone(manifest: Manifest, name: str, scores: Sequence[log.Score]) -> ResultReport:
-    """Reports the best epoch of a peer that has trained alone, with an epoch in each round.
+    """Returns the report for the best epoch of standalone training, with one epoch per round.
 
-    A run demands a clear lead over its last round, for the sake of the other peers. Here are none.
+    This picks the lowest held-out loss. A run with several peers, in contrast, prefers an earlier
+    round only if it is clearly better than the last, to protect the other peers.
     """
     by_epoch = {score.round: score for score in scores}
     last = max(by_epoch)
@@ -113,14 +115,14 @@ def _compare(name: str, before: log.Score, after: log.Score, coverage: float) ->
 
 
 def report_chosen_result(state: RunState) -> ResultReport | None:
-    """Reports on the round that a sync run has chosen at its end; None until then."""
+    """Returns the report for a synchronous run's result round, or None if none is chosen yet."""
     if state.result is None or not state.result.round:
         return None
     return report_result(state, state.result.round)
 
 
 def result_table(report: ResultReport) -> list[list[str]]:
-    """Returns the titles, and then the cells of each peer."""
+    """Returns the table as a header row followed by one row per peer."""
     rows = [list(TITLES)]
     for peer in report["peers"][:MAX_ROWS]:
         cells = [
@@ -135,7 +137,7 @@ def result_table(report: ResultReport) -> list[list[str]]:
 
 
 def legend_of(report: ResultReport) -> str:
-    """Explains the columns of `result_table`."""
+    """Returns the legend that explains the columns of `result_table`."""
     return f"{COVERAGE_LEGEND} {FORGETTING_LEGEND}" if _has_forgetting(report) else COVERAGE_LEGEND
 
 
@@ -144,14 +146,14 @@ def _has_forgetting(report: ResultReport) -> bool:
 
 
 def describe_result(report: ResultReport) -> str:
-    """Returns the choice, the table and the warning, as lines for a terminal."""
+    """Formats the chosen round, the table and the warning for a terminal."""
     table = format_table(result_table(report))
     parts = [report["choice"], table, legend_of(report), report["warning"]]
     return "\n".join(filter(None, parts))
 
 
 def describe_choice(result: log.Result, last_round: int) -> str:
-    """Returns a sentence that names a run's result, and gives the reason."""
+    """Returns a sentence that states which round is the run's result, and why."""
     if result.round == last_round:
         return f"The result is the last round, {last_round}: {result.reason}."
     return f"The result is round {result.round} of {last_round}: {result.reason}."
@@ -181,7 +183,7 @@ def _describe_no_gain(peers: list[PeerResult], kind: RunKind) -> str:
     names = format_some([peer["name"] for peer in without_gain], MAX_NAMED_PEERS)
     advice = "Try more rows, fewer epochs or a lower learning rate."
     if kind is RunKind.RECIPE:
-        advice += " Held-out rows cannot show whether facts were learnt; for those, use --memorise."
+        advice += " Held-out rows cannot show whether facts were learned; for that, use --memorise."
     if all(peer["coverage"] < MIN_COVERAGE for peer in without_gain):
         advice = "The coverage is low, so train the missing rounds again."
-    return f"The model has gained nothing on the held-out rows of {names}. {advice}"
+    return f"The model has not improved on the held-out rows of {names}. {advice}"

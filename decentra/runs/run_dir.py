@@ -1,4 +1,4 @@
-"""The organiser's folder of a run, and the invites that lead to it. No network."""
+"""Accesses the organiser's run directory, and creates and reads invites to the run. No network."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ CERTIFICATE_FILE = "certificate"
 RUN_PUBLIC_KEY_FILE = "run.public"
 
 MAX_INVITE_FILE_BYTES = 1 << 20
-MAX_QUOTED_CHARS = 40  # a longer text that is not a path may be a piece of an invite
+MAX_QUOTED_CHARS = 40  # longer text that is not a path may be part of a secret invite
 
 _MULTIADDRESS_HOST = re.compile(r"^/[^/]+/[^/]+")
 
@@ -54,7 +54,7 @@ class RunDir:
 
     Attributes:
         root: The folder.
-        toml: The run's rules, for people to read and to copy.
+        toml: The run's settings in human-readable form, which can be copied for another run.
         run_key_file: The organiser's private key.
         initial_checkpoint: The initial weights and the model's files, named by their digests.
         host: The files of the host process: its keys, the log and its storage peer's weights.
@@ -71,13 +71,13 @@ class RunDir:
         """Reads the manifest.
 
         Raises:
-            ConfigError: It is missing or invalid.
+            ConfigError: The manifest is missing or invalid.
         """
         path = self.root / MANIFEST_FILE
         if not path.exists():
             raise ConfigError(
-                f"{self.root} is no run directory (no {MANIFEST_FILE}): "
-                "the organiser has one, made by 'decentra init'"
+                f"{self.root} is not a run directory (no {MANIFEST_FILE}): "
+                "the organiser creates one with 'decentra init'"
             )
         try:
             return manifest_from_bytes(path.read_bytes(), str(path))
@@ -92,10 +92,10 @@ class RunDir:
         return load_key(self.run_key_file)
 
     def layout(self, manifest: Manifest) -> Layout:
-        """Reads the layout of the tensors in the log.
+        """Reads the layout, which describes how the trainable tensors are split into fragments.
 
         Raises:
-            IntegrityError: Its file is missing or does not fit the manifest.
+            IntegrityError: The layout file is missing or does not match the manifest.
         """
         data = Folder(self.initial_checkpoint).read(manifest.layout_digest) or b""
         return unpack_layout(data, manifest)
@@ -104,7 +104,7 @@ class RunDir:
         """Returns a file that `decentra init` wrote.
 
         Raises:
-            IntegrityError: It is missing or damaged.
+            IntegrityError: The file is missing or corrupt.
         """
         blob = Folder(self.initial_checkpoint).read(digest)
         if blob is None or digest_of(blob) != digest:
@@ -115,15 +115,16 @@ class RunDir:
         return blob
 
     def addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Returns the bootstrap and the service addresses of the host's last start.
+        """Returns the bootstrap addresses and service addresses from the host's last start.
 
-        Loopback addresses come first, since a router may not lead from this machine back to it.
+        Loopback addresses come first, because a router may not support connections from this
+        machine to its own public address (hairpin NAT).
 
         Raises:
             ConfigError: No host has run in this folder.
         """
         if not self._saved_invites():
-            self.manifest()  # raises the better error if this is not a run at all
+            self.manifest()  # raises a clearer error if this is not a run directory
             raise ConfigError(
                 f"no host has run in {self.root} yet; "
                 f"start it: {shell_command('decentra', 'host', self.root)}"
@@ -136,23 +137,23 @@ class RunDir:
         return tuple(dict.fromkeys(bootstrap)), tuple(dict.fromkeys(services))
 
     def public_services(self) -> tuple[str, ...]:
-        """Returns the service addresses in the host's last invite; none if there is no invite."""
+        """Returns the service addresses in the host's last invite, or () if there is no invite."""
         saved = self._saved_invites()
         return saved[0].services if saved else ()
 
     def save_invites(self, invites: Sequence[Invite]) -> None:
-        """Records what the host prints. Invites of earlier starts for other names stay."""
+        """Saves the invites that the host prints, keeping earlier invites for other names."""
         new_names = {"", *map(_name_in, invites)}
         earlier = [each for each in self._saved_invites() if _name_in(each) not in new_names]
         lines = [invite.encode() for invite in (*invites, *earlier)]
         Folder(self.host).replace(INVITE_FILE, "\n".join(lines).encode())
 
     def save_service_port(self, service_port: ServicePort) -> None:
-        """Records where the service listens. A tunnel or a router may give others another port."""
+        """Saves the service's local port, which may differ from its public, forwarded port."""
         Folder(self.host).replace(PORT_FILE, json.dumps(asdict(service_port)).encode())
 
     def service_port(self) -> ServicePort:
-        """Returns the saved port. If that is lost, it is the one in the invite, or else 0."""
+        """Returns the saved port, falling back to the port in the invite, and then to 0."""
         try:
             saved = json.loads(Folder(self.host).read(PORT_FILE) or b"")
             return ServicePort(int(saved["port"]), bool(saved["is_forwarded"]))
@@ -163,8 +164,9 @@ class RunDir:
     def invite(self, name: str | None = None) -> Invite:
         """Returns an invite for the owner of this folder.
 
-        It is the one that the host printed for this name, or else a new one for one peer and a
-        day. Without the run key it is the one that the host printed first.
+        If the host printed an invite for `name`, that invite is returned. Otherwise, a new
+        single-use invite is created that is valid for one day. If the run key is missing, the first
+        invite that the host printed is returned instead.
 
         Raises:
             ConfigError: No host has run in this folder.
@@ -186,9 +188,9 @@ class RunDir:
         """Signs an invite with the run key.
 
         Args:
-            token: Whom it admits, and what they may do.
+            token: Specifies whom the invite admits, and with which permissions.
             bootstrap: The multiaddresses of bootstrap nodes.
-            services: The addresses of the averaging service: `host:port`, or relayed ones.
+            services: The addresses of the averaging service, as `host:port` or relay addresses.
         """
         from decentra.protocol.auth.credentials import sign_token
 
@@ -205,7 +207,7 @@ class RunDir:
 
 
 def _name_in(invite: Invite) -> str:
-    """Returns the form of an invite's name in which names are compared; "" without a valid one."""
+    """Returns the invite's peer name, normalised for comparison, or "" if it has no valid name."""
     from decentra.protocol.auth.credentials import token_of
 
     try:
@@ -215,7 +217,7 @@ def _name_in(invite: Invite) -> str:
 
 
 def expiry_after(days: float) -> int:
-    """Returns `Token.expires_at_s` for an invite that is made now."""
+    """Returns `Token.expires_at_s` for an invite that expires `days` days from now."""
     return int(time.time() + days * DAY_S)
 
 
@@ -226,16 +228,16 @@ def _loopback_multiaddress(address: str) -> str:
 def check_initial_checkpoint(
     folder: Path, manifest: Manifest, *, with_weights: bool = True
 ) -> None:
-    """Verifies the model's small files, and perhaps its initial weights, against the manifest.
+    """Verifies the model's small files, and optionally its initial weights, against the manifest.
 
     Raises:
-        IntegrityError: One of them is missing from `folder`, or damaged.
+        IntegrityError: A file is missing from `folder` or is corrupt.
     """
     descriptions: dict[Digest, str] = {}
     if with_weights:
         for fragment, digest in manifest.initial_checkpoint.items():
             descriptions[digest] = f"initial weights of {fragment}"
-    descriptions[manifest.layout_digest] = "the layout of what peers share"
+    descriptions[manifest.layout_digest] = "the layout of the shared tensors"
     for name, parts in manifest.small_files.items():
         descriptions |= dict.fromkeys(parts, f"the model's {name}")
 
@@ -249,7 +251,7 @@ def check_initial_checkpoint(
 
 
 def new_run(root: Path) -> RunDir:
-    """Checks that a folder can take a new run. It writes nothing.
+    """Returns a `RunDir` after checking that a new run can be created in it. Writes nothing.
 
     Raises:
         ConfigError: The folder holds a run, or files that a run would replace.
@@ -267,9 +269,9 @@ def new_run(root: Path) -> RunDir:
 
 
 def read_invite(text: str) -> Invite:
-    """Returns an invite with which to read a run. Of several for one run, any will do.
+    """Returns an invite for reading a run: the first, if `text` has several for the same run.
 
-    It takes and raises what `read_invites` does.
+    The argument and exceptions are the same as for `read_invites`.
     """
     first, *others = read_invites(text)
     if any(other.run_id != first.run_id for other in others):
@@ -278,14 +280,14 @@ def read_invite(text: str) -> Invite:
 
 
 def read_invites(text: str, name: str | None = None) -> list[Invite]:
-    """Returns the invites that a user gave, at least one. No error message contains an invite.
+    """Returns the one or more invites that the user supplied. Errors never quote an invite.
 
     Args:
         text: An invite, the path of a file that holds one, or the path of the run's folder.
         name: The peer that wants to join; see `RunDir.invite`.
 
     Raises:
-        ConfigError: It is none of these.
+        ConfigError: `text` is not an invite, an invite file or a run's folder.
     """
     if is_invite(text):
         return parse_invites(text)
@@ -309,5 +311,5 @@ def read_invites(text: str, name: str | None = None) -> list[Invite]:
 def _read_invite_file(path: Path) -> list[Invite]:
     with open(path, "rb") as file:
         data = file.read(MAX_INVITE_FILE_BYTES)
-    # Without its zero bytes, an invite in UTF-16 is ASCII.
+    # Removing the zero bytes converts a UTF-16 invite to ASCII.
     return parse_invites(data.replace(b"\0", b"").decode(errors="replace"))

@@ -11,10 +11,11 @@ from decentra.errors import ConfigError
 
 
 def check_arguments(arguments: Mapping[str, Any]) -> None:
-    """Finds the common mistakes before any model is loaded.
+    """Checks for common mistakes, before any model is loaded.
 
     Raises:
-        ConfigError: An argument is unknown, should be a number, or names no scheduler.
+        ConfigError: An argument is unknown, is not a valid number, or specifies an unknown learning
+            rate scheduler.
     """
     from transformers import SchedulerType
     from trl import SFTConfig
@@ -38,7 +39,10 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
 
 
 def _is_wrong_number(value: Any, default: Any) -> bool:
-    """A numeric default asks for a number, and a positive default for one that is not negative."""
+    """Returns whether `value` is invalid for an argument with a numeric default.
+
+    The value must be a number, and must not be negative if the default is positive.
+    """
     if value is None or not isinstance(default, int | float):
         return False
     if not isinstance(value, int | float):

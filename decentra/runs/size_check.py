@@ -1,7 +1,7 @@
-"""Compares a run's model with the size that its manifest announces.
+"""Checks a run's model against the size declared in its manifest.
 
-A peer plans its memory from the manifest, before it has fetched anything. That plan is only worth
-something if the configuration that it then builds has the same size.
+A peer plans its memory from the manifest before it downloads anything. The plan is only valid if
+the model that the peer later builds has the declared size.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ ROUGH_FACTOR = 2  # for counts that depend on how a version of transformers arra
 
 
 def check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
-    """Checks that a configuration describes the model that the manifest announces.
+    """Checks that a configuration matches the model size declared in the manifest.
 
     Args:
-        manifest: A run that pretrains or fine-tunes.
-        config: From `load_model_config`, which has built it once under resource limits.
+        manifest: The manifest of a pretraining or fine-tuning run.
+        config: A configuration from `load_model_config`, which has already test-built the model
+            under resource limits.
 
     Raises:
         IntegrityError: A count differs in a way that makes the memory forecast wrong.
@@ -64,7 +65,7 @@ def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
         )
     if announced.possible_bits != real.possible_bits:
         raise IntegrityError(
-            f"run '{manifest.name}' announces another quantisation than its config.json has. "
+            f"run '{manifest.name}' announces a different quantisation than its config.json has. "
             "Tell its organiser"
         )
     if has_experts and count_experts(meta_model) != manifest.model.num_experts:
@@ -72,7 +73,7 @@ def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
     if manifest.is_adapter:
         return
 
-    # Without an adapter, the memory forecast counts the values in the log.
+    # Without an adapter, the memory forecast relies on the declared trainable parameter counts.
     if real.expert_parameters > (1 + TOLERANCE) * announced.trainable_experts:
         raise mismatch("trainable_experts", real.expert_parameters, announced.trainable_experts)
     is_dense_frozen = announced.trainable_dense == 0 and manifest.has_experts
@@ -81,7 +82,7 @@ def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
 
 
 def max_weights_bytes(manifest: Manifest) -> int:
-    """Returns the maximum size of a checkpoint of the model that the manifest announces."""
+    """Returns the maximum checkpoint size for the model declared in the manifest."""
     size = manifest.model.size
     return max_checkpoint_bytes(size.dense_parameters + size.expert_parameters)
 

@@ -1,4 +1,4 @@
-"""Exports a run's model as a folder, for `decentra pull`. It changes nothing in the run."""
+"""Exports a run's model to a folder, for `decentra pull`. Does not modify the run."""
 
 from __future__ import annotations
 
@@ -82,16 +82,19 @@ async def pull(
         target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Merge the adapter into its base model.
         without: Peers whose experts are reset to those of the base model.
-        round_number: The last round, or one that the host has kept, instead of the run's result.
+        round_number: The round to export: "last", or the number of a round that the host has kept.
+            By default, the run's result is exported.
         own_folder: See `open_source`.
-        add_serving_files: Gets the folder of a whole fine-tuned model before it is complete.
+        add_serving_files: A callback that adds files to the staging folder. It is called only when
+            exporting a full fine-tuned model, not an adapter.
 
     Returns:
         A summary, which `decentra pull --json` prints.
 
     Raises:
-        ConfigError: The options do not fit the run, or files of the user are in the way.
-        Unreachable: The host does not answer, and no peer answers this user.
+        ConfigError: The options are invalid for this run, or the export would overwrite the user's
+            files.
+        Unreachable: Neither the host nor any peer responds to this user.
     """
     output = OutputFolder(target, "pull")
     options = _PullOptions(
@@ -133,7 +136,7 @@ async def _export(
     if not isinstance(options.round_number, int):
         with activity.step("waiting for the run's last rounds"):
             await _wait_for_last_rounds(reader)
-    before = await reader.retry(reader.status)  # later rounds may reach only some of the fragments
+    before = await reader.retry(reader.status)  # later rounds may be only partly included
     with activity.step("fetching the weights"):
         weights = await _fetch_round(reader, before.state, options.round_number)
     details = _position_in_log(weights)
@@ -158,7 +161,7 @@ async def _export(
         changed = coverage if options.without else None
         result = report_result(status.state, details["num_rounds"], changed)
         if num_averaged > 1:
-            result["choice"] += " The weights are a mean up to that round, and were not scored."
+            result["choice"] += " The weights are averaged up to that round, and not evaluated."
         if result["is_result"] and result["round"] < result["last_round"]:
             coverage["unfinished"] = ""
         training = sync_record(result, coverage["unfinished"])
@@ -168,7 +171,7 @@ async def _export(
     training = replace(training, warning=f"{training.warning} {loss_warning}".strip())
     training = replace(training, stages=stages_until(status.state, details["num_rounds"]))
     trained = replace(trained, training=training)
-    # The folder is written in this thread, because that is where Ctrl-C arrives.
+    # The folder is written in the main thread, so that Ctrl-C can interrupt it.
     if options.is_merged:
         await export_merged(folder, trained, partial(cache_model, reader))
         details["base"] = None
@@ -191,7 +194,7 @@ async def _export(
 
 
 async def _fetch_round(reader: RunReader, state: RunState, choice: RoundChoice) -> FetchedWeights:
-    """Returns the last weights, with a warning, if the run's result is out of reach."""
+    """Fetches the chosen round. Warns and fetches the last round if the result is unavailable."""
     if isinstance(choice, int):
         return await fetch_weights(reader, choice)
     result = state.result
@@ -206,14 +209,14 @@ async def _fetch_round(reader: RunReader, state: RunState, choice: RoundChoice) 
             return await fetch_weights(reader, result.round)
         except (ConfigError, Refused, Unreachable) as error:
             warnings.warn(
-                f"the run's result is round {result.round}, and this is its last round: {error}",
+                f"the run's result is round {result.round}, but this is its last round: {error}",
                 stacklevel=1,
             )
     return await fetch_weights(reader)
 
 
 def _trained_format(state: RunState) -> PromptFormat | None:
-    """Returns the format that most peers trained on, and warns if others had another kind."""
+    """Returns the prompt format that most peers trained on, and warns if their formats differ."""
     members = [member for member in state.members.values() if member.peer not in state.revoked]
     formats = Counter(member.prompt_format for member in members if member.prompt_format)
     usual = usual_format(formats)
@@ -234,7 +237,7 @@ def _has_base_model(manifest: Manifest) -> bool:
 
 def _check_options(manifest: Manifest, options: _PullOptions) -> None:
     if options.is_merged and not _has_base_model(manifest):
-        reason = "the run's model is whole"
+        reason = "this run trains a full model"
         if manifest.is_adapter:
             reason = "the run does not have the base model"
         raise ConfigError(
@@ -243,7 +246,7 @@ def _check_options(manifest: Manifest, options: _PullOptions) -> None:
     if options.without and not manifest.placement.has_fixed_shares:
         raise ConfigError(
             "--without resets a peer's own experts, and in this run no peer owns any. "
-            "'decentra rollback --before NAME' takes a run back to before a peer's first delta"
+            "'decentra rollback --before NAME' rolls a run back to before a peer's first delta"
         )
 
 
@@ -273,7 +276,7 @@ def _position_in_log(weights: FetchedWeights) -> dict[str, Any]:
 async def _fetch_auxiliary_files(
     reader: RunReader, weights: FetchedWeights, folder: Path
 ) -> TrainedModel:
-    """Fetches the files that go with the weights. Frozen tensors are saved beside `folder`."""
+    """Fetches the model's auxiliary files. Frozen tensors are saved next to `folder`."""
     state = to_state_dict(weights.layout, weights.vectors)
     files = await reader.small_files()
     check_chat_template_files(files)
@@ -285,7 +288,7 @@ async def _fetch_auxiliary_files(
 
 
 async def _provide_base_model(reader: RunReader, options: _PullOptions, folder: Path) -> str | None:
-    """Returns where an adapter's base model is. If only the host has it, it joins the export."""
+    """Returns the location of an adapter's base model, exporting it too if it is not on the Hub."""
     manifest = reader.manifest
     if BASE_CONFIG in manifest.files:  # `write_result` writes it with the adapter
         return str(options.target / BASE_FOLDER)
@@ -300,7 +303,7 @@ async def _provide_base_model(reader: RunReader, options: _PullOptions, folder: 
 async def export_merged(
     folder: Path, trained: TrainedModel, fetch_base: Callable[[], Awaitable[Path]]
 ) -> None:
-    """Checks the size of the base model before it is downloaded, and merges the adapter into it."""
+    """Merges the adapter into the base model, after checking that the base model will fit."""
     manifest = trained.manifest
     size = manifest.model.size
     model_bytes = 2 * (size.dense_parameters + size.expert_parameters)  # in 16 bits

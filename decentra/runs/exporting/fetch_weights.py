@@ -60,7 +60,7 @@ async def fetch_weights(reader: RunReader, round_number: int | None = None) -> F
         weights = await _fetch_newest(reader, layout)
         if _is_round(weights, state, round_number):
             return weights
-        del weights  # the run has moved on meanwhile
+        del weights  # the run has advanced in the meantime
         state = (await reader.retry(reader.status)).state
     index = await _fetch_index(reader, state, round_number)
     weights = await _fetch_kept_round(reader, layout, index, round_number)
@@ -81,7 +81,7 @@ def _with_progress(layout: Layout) -> Iterator[Fragment]:
 
 
 def _is_round(weights: FetchedWeights, state: RunState, number: int) -> bool:
-    if not state.manifest.is_sync:  # its fragments have rounds of their own
+    if not state.manifest.is_sync:  # each fragment has its own round counter
         return log.num_rounds(weights.states.values()) == number
     digest = log.digest_of_all(
         {fragment: each.weights for fragment, each in weights.states.items()}
@@ -100,7 +100,7 @@ async def _fetch_newest(reader: RunReader, layout: Layout) -> FetchedWeights:
 
 
 async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes, FragmentState]:
-    # Each attempt asks for the digest again, because a running swarm moves on meanwhile.
+    # Each attempt requests the current digest, because a live run keeps advancing.
     status = await reader.status()
     newest = status.state.fragment_states[fragment.id]
     refusals = []
@@ -108,11 +108,11 @@ async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes,
         request = GetBlob(state.weights, fragment.id, entry=state.entry)
         try:
             blob = await reader.fetch(request, FLOAT_BYTES * fragment.num_elements)
-        except Refused as error:  # the source is behind the log, or has moved on
+        except Refused as error:  # the source has older or newer weights than requested
             refusals.append(str(error))
             continue
         if refusals:
-            reason = "no peer has the newest round, so the model lacks some of it"
+            reason = "no peer has the newest round, so parts of the model are from an earlier round"
             reader.events.emit("reading-peers", reason=reason)
         return blob, state
     raise Unreachable(refusals[0])
@@ -156,7 +156,7 @@ async def _fetch_kept_round(
 
 
 async def _replay(reader: RunReader, fragment: Fragment, files: FragmentFiles) -> Tensor:
-    """Returns the weights that a checkpoint and its updates lead to, fp32 [N]."""
+    """Rebuilds a fragment's weights, fp32 [N], from a checkpoint and its updates."""
     _, checkpoint = files.checkpoints[0]
     blob = await reader.blob(checkpoint, FLOAT_BYTES * fragment.num_elements)
     values_N = decode_weights(fragment, blob)
@@ -173,7 +173,7 @@ async def _replay(reader: RunReader, fragment: Fragment, files: FragmentFiles) -
 async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int:
     """Replaces the newest weights with their mean over the last rounds.
 
-    The mean goes back only as far as the host still has the updates.
+    The mean covers only the rounds whose updates the host still stores.
 
     Returns:
         The largest number of rounds that a fragment's mean covers.
@@ -201,7 +201,7 @@ async def reset_experts(
     """Resets the experts of some peers, given by name or id, to the run's initial weights.
 
     Returns:
-        What was removed, and what could not be.
+        A description of what was removed and what could not be removed.
     """
     manifest = reader.manifest
     shares = await reader.shares()

@@ -1,4 +1,4 @@
-"""Writes the result of a run as an ordinary folder of transformers or PEFT."""
+"""Writes the result of a run as a standard transformers or PEFT folder."""
 
 from __future__ import annotations
 
@@ -53,9 +53,9 @@ class TrainedModel:
 
     Attributes:
         manifest: The run's manifest.
-        files: Its small files, by name.
-        state: The tensors in its log, fp32, by name.
-        frozen: The file with the model's other tensors, if the run has one.
+        files: The model's small files, such as its configuration and tokenizer, by name.
+        state: The trained tensors, fp32, by name.
+        frozen: The file with the model's frozen tensors, if the run has one.
         training: The rounds and the peers, for the model card.
     """
 
@@ -66,7 +66,7 @@ class TrainedModel:
     training: TrainingRecord = field(default_factory=TrainingRecord)
 
     def card(self) -> ModelCard:
-        """Returns what the model card says. It has the errors of `checked_config`."""
+        """Returns the contents of the model card. Raises the same errors as `checked_config`."""
         model_class = None
         if self.manifest.kind is not RunKind.CUSTOM:
             model_class = type(build_meta_model(self.checked_config())).__name__
@@ -81,7 +81,7 @@ class TrainedModel:
         )
 
     def count_parameters(self, *, is_merged: bool) -> int:
-        """Returns the parameters of the exported model, or the trained ones of an adapter."""
+        """Returns the model's parameter count. For an adapter, counts only trained parameters."""
         size = self.manifest.model.size
         is_whole_model = is_merged or not self.manifest.is_adapter
         if is_whole_model and self.manifest.kind is not RunKind.CUSTOM:
@@ -92,7 +92,8 @@ class TrainedModel:
         """Returns the model's configuration.
 
         Raises:
-            IntegrityError: It is missing, or has another size than the manifest announces.
+            IntegrityError: The configuration is missing, or the model size differs from the size
+                declared in the manifest.
         """
         if CONFIG_FILE not in self.files:
             raise IntegrityError(
@@ -118,7 +119,7 @@ class TrainedModel:
 
 
 def write_result(folder: Path, trained: TrainedModel, base: str | None) -> str | None:
-    """Writes an adapter in PEFT's format, or a model in the format with which its run began.
+    """Writes an adapter in PEFT format, or a model in the format of the run's initial checkpoint.
 
     Args:
         folder: An empty folder.
@@ -126,13 +127,13 @@ def write_result(folder: Path, trained: TrainedModel, base: str | None) -> str |
         base: An adapter's base model: a folder, or `name@commit` on the Hub.
 
     Returns:
-        The base model that the folder needs: None if it needs none, and empty if the run does not
-        know it.
+        The base model that the folder requires. This is None if no base model is required, and an
+        empty string if the run does not record which one.
 
     Raises:
         IntegrityError: The run's tensors do not fit its files.
     """
-    if EXPORTED_TENSORS_FILE in trained.files:  # a module of the user or of PEFT named them
+    if EXPORTED_TENSORS_FILE in trained.files:  # the tensor names come from a user's module or PEFT
         write_listed_tensors(folder, trained.files, trained.state, trained.frozen)
     elif trained.manifest.is_adapter:
         config = trained.checked_config()
@@ -173,7 +174,7 @@ def _warn_of_format(folder: Path) -> None:
         dtype = str(merged.main_dtype()).removeprefix("torch.")
     warnings.warn(
         f"the base model is quantised, but the merged one is written in {dtype}: "
-        "rounding it again would lose much of what the adapter has learnt",
+        "quantising it again would lose much of what the adapter has learned",
         stacklevel=1,
     )
 
@@ -195,7 +196,7 @@ def _changes_of_adapter(
 
 
 def _checked_adapter(trained: TrainedModel, config: PreTrainedConfig) -> LoraConfig:
-    """Returns the run's `LoraConfig`, if each trained tensor has its place in this model."""
+    """Returns the run's `LoraConfig`, after checking that the trained tensors fit the model."""
     from peft import LoraConfig
 
     settings = json.loads(trained.files[ADAPTER])

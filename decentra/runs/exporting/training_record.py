@@ -1,4 +1,4 @@
-"""Collects what a model card says about a run's peers. No I/O."""
+"""Collects the training details and per-peer metrics for a model card. No I/O."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ LOSSES = "Each peer measured the losses on its own held-out data."
 
 
 def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
-    """Returns the figures of exactly the exported weights. `unfinished` is from their coverage."""
+    """Returns the training record of a synchronous run, with metrics for the exported round.
+
+    `unfinished` is the notice from the round's `CoverageReport`.
+    """
     warnings = [unfinished]
     lacking = [peer["name"] for peer in result["peers"] if peer["coverage"] < MIN_COVERAGE]
     if lacking and result["round"]:
@@ -35,11 +38,13 @@ def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
 def async_record(
     state: RunState, evaluations: Sequence[PeerEvaluation], num_rounds: int
 ) -> TrainingRecord:
-    """Returns each trainer's newest evaluation of the exported weights or of their ancestors.
+    """Returns the training record of an asynchronous run.
+
+    The record has each trainer's newest evaluation of the exported weights or their ancestors.
 
     Args:
-        state: The run.
-        evaluations: The recorded losses, each peer's oldest first.
+        state: The run's state.
+        evaluations: The recorded losses, oldest first for each peer.
         num_rounds: The round of the exported weights.
     """
     figures = {}
@@ -72,14 +77,14 @@ def with_credit(record: TrainingRecord, state: RunState) -> TrainingRecord:
 
 
 def stages_until(state: RunState, num_rounds: int) -> list[str]:
-    """Returns a sentence for each stage that led to the weights of this round."""
+    """Returns a one-sentence summary of each stage up to round `num_rounds`."""
     if not state.manifest.has_stages:
         return []
     sentences = []
     for stage, used in zip(state.stages, usage_of(state.stages, state.counts), strict=True):
         first_round = stage.start.num_rounds + 1
         if first_round + used.num_rounds - 1 > num_rounds >= first_round:
-            sentences.append(f"{stage.describe_usage(used)} These weights are from within it.")
+            sentences.append(f"{stage.describe_usage(used)} These weights are from mid-stage.")
         elif num_rounds >= first_round:
             sentences.append(stage.describe_usage(used))
     return sentences

@@ -23,16 +23,16 @@ from decentra.protocol import log
 
 ROUNDS_PER_AVERAGED_ROUND = 6  # the mean covers the last sixth of a run
 MAX_AVERAGED_ROUNDS = 16  # a host keeps about this many updates
-OTHER_ENTRIES_PER_ROUND = 10  # beside at most one commit for each fragment
+OTHER_ENTRIES_PER_ROUND = 10  # in addition to at most one commit per fragment
 
 
 def is_averaged(manifest: Manifest, stage: StageSpec, progress: float | None) -> bool:
     """Returns whether `pull` averages: in pretraining, unless the learning rate has decayed.
 
     Args:
-        manifest: The run.
-        stage: Its present stage.
-        progress: The fraction of the stage's budget that is done; None if it has no budget.
+        manifest: The run's manifest.
+        stage: The run's current stage.
+        progress: The completed fraction of the stage's budget, or None if it has no budget.
     """
     has_decayed = stage.lr_decay > 0 and progress == 1
     return manifest.is_pretraining and not has_decayed
@@ -44,7 +44,7 @@ def num_averaged_rounds(num_rounds: int) -> int:
 
 
 def num_entries_to_read(fragment_states: Collection[log.FragmentState]) -> int:
-    """Returns how many of the newest entries have the updates that the mean has to undo."""
+    """Returns how many recent log entries must be read to find the updates for averaging."""
     num_rounds = num_averaged_rounds(max(state.num_updates for state in fragment_states))
     return num_rounds * (len(fragment_states) + OTHER_ENTRIES_PER_ROUND)
 
@@ -53,7 +53,7 @@ def updates_before(
     fragment_state: log.FragmentState,
     entries: Sequence[tuple[int, str, log.Entry]],
 ) -> list[Digest]:
-    """Returns the updates that the mean has to undo, newest first. It stops at a rollback.
+    """Returns the updates to undo for averaging, newest first, stopping at a rollback.
 
     Args:
         fragment_state: The state of the fragment with its newest weights.
@@ -72,11 +72,11 @@ def updates_before(
 
 
 def mean_of_last(newest_N: Tensor, packets: Sequence[bytes], fragment: Fragment) -> Tensor:
-    """Turns the newest weights, in place, into the mean of them and of the weights before.
+    """Replaces the newest weights in place with their mean over this and the preceding rounds.
 
     Args:
         newest_N: The fragment's newest weights, fp32.
-        packets: The updates that led to them, newest first.
+        packets: The encoded updates that produced these weights, newest first.
         fragment: The fragment.
 
     Returns:

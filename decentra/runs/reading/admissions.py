@@ -1,7 +1,8 @@
-"""The admissions to a run that this user has on this machine. With one, peers answer a reader.
+"""Finds and stores this user's admissions to a run, which allow reading from its peers.
 
-A peer's admission is in its state directory. Someone who only reads the run gets an observer's
-admission, with the peers' addresses, whenever `status` or `pull` reaches the host.
+An admission is the signed credential that the host issues when someone joins. A peer keeps its
+admission in its state directory. A user who only reads the run receives an observer admission,
+along with the peers' addresses, whenever `status` or `pull` reaches the host.
 """
 
 from __future__ import annotations
@@ -25,20 +26,20 @@ from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, MANIFEST_FILE
 from decentra.storage.contacts import Contact, read_contacts, write_contacts
 from decentra.storage.files import Folder
 
-# In the run's folder of this user.
+# These are inside this user's `run_state_dir`.
 OBSERVER_DIR = ".observer"
-ELSEWHERE_DIR = ".elsewhere"  # has a file with the path of each state directory that is not here
-OBSERVER_FILE = "admission"  # the private key and then the credentials, so that they always match
+ELSEWHERE_DIR = ".elsewhere"  # one file per custom state directory, containing its path
+OBSERVER_FILE = "admission"  # the private key and credentials, in one file so they always match
 
 
 @dataclass(frozen=True)
 class LocalAdmission:
-    """A party that the run has admitted. It may have been revoked since.
+    """A locally stored admission of a peer or observer. It may have been revoked since.
 
     Attributes:
-        root: Its folder.
-        key: Its identity.
-        credentials: Its verified credentials.
+        root: The directory in which the admission is stored.
+        key: The key pair of the peer or observer.
+        credentials: The verified credentials.
         manifest: The run's verified manifest.
     """
 
@@ -49,16 +50,17 @@ class LocalAdmission:
 
 
 def register_state_dir(run: RunId, root: Path) -> None:
-    """Notes a state directory that the user has chosen, so that `find_admissions` finds it."""
+    """Records a user-specified state directory, so that `find_admissions` can find it."""
     path = os.fsencode(root.absolute())
-    with suppress(DecentraError, OSError):  # the user may have chosen it for lack of a home
+    with suppress(DecentraError, OSError):  # the user may have no writable home directory
         Folder(run_state_dir(run) / ELSEWHERE_DIR).replace(digest_of(path)[:16], path)
 
 
 def find_admissions(invite: Invite) -> list[LocalAdmission]:
-    """Returns the admissions of this user's peers, or else that of its observer.
+    """Returns the admissions of this user's peers or, if there are none, the observer admission.
 
-    So a peer that was revoked does not come back as the observer that it once was.
+    This prevents a revoked peer from falling back to an observer admission that it obtained
+    earlier.
     """
     admissions = _find_peers(invite)
     if admissions:
@@ -68,7 +70,7 @@ def find_admissions(invite: Invite) -> list[LocalAdmission]:
 
 
 def find_invited_peers(invite: Invite, own_folder: Path | None = None) -> list[LocalAdmission]:
-    """Returns this user's peers that came with this very invite, and the one in `own_folder`."""
+    """Returns this user's peers that joined with this invite, and the peer in `own_folder`."""
     peers = _find_peers(invite, [] if own_folder is None else [own_folder])
     return [peer for peer in peers if peer.root == own_folder or _came_with(invite, peer)]
 
@@ -95,16 +97,16 @@ async def remember_as_observer(
     key: Keypair,
     peers: Iterable[PeerView],
 ) -> None:
-    """Keeps an observer's admission and the peers' addresses, for a time when the host is away.
+    """Saves an observer admission and the peers' addresses, for use when the host is offline.
 
-    Reading from the host does not depend on it, so a failure only loses that possibility.
+    Errors are ignored, because reading from the host does not depend on the saved data.
 
     Args:
         invite: The reader's invite.
         manifest: The run's verified manifest.
-        client: Is connected to the host.
+        client: A client that is connected to the host.
         key: The identity of `client`.
-        peers: The peers as the host shows them.
+        peers: The peers reported by the host.
     """
     contacts = tuple(Contact(peer.peer, peer.addresses) for peer in peers if peer.is_live)
     with suppress(DecentraError, OSError):
@@ -119,7 +121,7 @@ async def remember_as_observer(
 
 
 def _has_observer_of(invite: Invite) -> bool:
-    """Returns whether the observer came with this invite. An earlier one may have been revoked."""
+    """Returns whether the saved observer joined with this invite, not a possibly revoked one."""
     observer = _read_observer(invite)
     return observer is not None and _came_with(invite, observer)
 

@@ -1,4 +1,4 @@
-"""Downloads what training needs of a run into the cache: its manifest, tokenizer and model.
+"""Downloads the files needed for training into the cache: manifest, tokenizer and model.
 
 This module uses the network, so the trainer's process never imports it.
 """
@@ -43,7 +43,7 @@ async def fetch_model(
     """Fetches the files of a run's model, unless they are cached.
 
     Args:
-        invite: Leads to the run.
+        invite: The invite to the run.
         retry_for_s: How long to retry while the host does not answer.
         with_weights: Also fetch the frozen weights that the host has.
 
@@ -60,7 +60,7 @@ async def fetch_model(
 
 
 async def cache_model(reader: RunReader) -> Path:
-    """Like `fetch_model` with weights, for a run that is open already."""
+    """Like `fetch_model(with_weights=True)`, but uses a reader that is already open."""
     manifest = reader.manifest
     folder = model_folder(manifest.run_id())
     create_private_dir(folder)
@@ -71,11 +71,11 @@ async def cache_model(reader: RunReader) -> Path:
 
 
 async def cache_frozen_tensors(access: RunAccess, events: LogEvents) -> Path:
-    """Returns the run's file of frozen tensors in the cache. It waits out outages of the host.
+    """Caches the run's frozen tensors file and returns its path. Retries while the host is down.
 
     Raises:
         ConfigError: The file does not fit the disk.
-        IntegrityError: The run lacks the file, or it contradicts the manifest.
+        IntegrityError: The run has no such file, or the file does not match the manifest.
     """
     manifest = access.manifest
     if FROZEN_WEIGHTS_FILE not in manifest.files:
@@ -99,18 +99,19 @@ async def fetch_for_trainer(
     """Checks the invite, fetches what the trainer needs to start, and then notifies the trainer.
 
     Args:
-        invite: Leads to the run.
+        invite: The invite to the run.
         config: The peer's settings.
         socket_fd: The file descriptor of the sidecar's channel to the trainer.
-        retry_for_s: How long to try for the first contact.
+        retry_for_s: How long to retry the first connection to the host.
 
     Returns:
-        How long to try for the admission. Once the host has accepted a new peer's invite, that is
-        infinite, so that an outage does not waste the download and the preparation.
+        How long to retry the subsequent admission request. This is infinite once the host has
+        accepted a new peer's invite, so that an outage does not waste the download and the
+        preparation.
 
     Raises:
         Refused: The run has ended or would not admit this peer, so the trainer loads nothing.
-        TrainingError: The trainer has ended, as at Ctrl-C.
+        TrainingError: The trainer has exited, for example after Ctrl-C.
     """
     fetching = _fetch_training_files(invite, config, retry_for_s)
     admission_wait_s = await run_while(partial(_is_trainer_waiting, socket_fd), fetching)
@@ -123,9 +124,10 @@ async def fetch_for_trainer(
 
 
 async def _fetch_stages(invite: Invite, config: PeerConfig) -> tuple[bytes, ...]:
-    """Returns the plans of the later stages, so that `join` can ask about the present dataset.
+    """Returns the plans of stages added after the first, so `join` can confirm the current dataset.
 
-    It returns none if the host is away. The trainer checks the dataset again before it reads it.
+    Returns an empty tuple if the host is offline. The trainer checks the dataset again before
+    reading it.
     """
     manifest = cached_manifest(invite.run_id)
     if manifest is None or manifest.dataset is None or config.data:
@@ -139,7 +141,11 @@ async def _fetch_stages(invite: Invite, config: PeerConfig) -> tuple[bytes, ...]
 
 
 def _is_trainer_waiting(socket_fd: int) -> bool:
-    """The trainer sends nothing while it waits for the files, so only its end can be read."""
+    """Returns whether the trainer is still connected.
+
+    The trainer sends nothing while it waits for the files, so a readable socket means that it has
+    exited.
+    """
     poll = select.poll()
     poll.register(socket_fd, select.POLLIN)
     return not poll.poll(0)
@@ -188,7 +194,7 @@ async def _download(reader: RunReader, folder: Path, *, with_weights: bool) -> N
 
 @asynccontextmanager
 async def _locked(path: Path) -> AsyncIterator[None]:
-    """Holds a lock between processes, without blocking the event loop while it waits."""
+    """Holds an inter-process lock, without blocking the event loop while waiting for it."""
     lock = FileLock(path)
     has_notified = False
     while True:
@@ -197,7 +203,7 @@ async def _locked(path: Path) -> AsyncIterator[None]:
             break
         except Timeout:
             if not has_notified:
-                reason = "another process of yours downloads the run's files; waiting for it"
+                reason = "waiting for another of your processes to download the run's files"
                 LogEvents().emit("waiting", reason=reason)
                 has_notified = True
             await asyncio.sleep(LOCK_POLL_S)

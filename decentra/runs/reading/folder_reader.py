@@ -55,12 +55,12 @@ class _StoredRun:
 
     Attributes:
         root: The folder with the state file.
-        signed_log: Its log. The state has the newest weights that the folder has.
-        blobs: Its checkpoints, updates and other files. Only a temporary folder is written.
+        signed_log: The run's log. Its state reflects the newest weights in the folder.
+        blobs: The checkpoints, updates and other files. Writes go to a temporary folder.
         layout: The run's layout.
-        files: The files that lead to each fragment's newest weights.
-        history: Only a host's folder has one.
-        checkpoints: The whole rounds that a host has kept.
+        files: The files needed to rebuild each fragment's newest weights.
+        history: The round history, or None unless this is a host's folder.
+        checkpoints: The checkpoints of complete rounds that a host has kept.
     """
 
     root: Path
@@ -129,7 +129,7 @@ class FolderReader(RunReader):
 
 @dataclass(frozen=True)
 class PeerFolderReader(FolderReader):
-    """Reads a peer's state directory. The model's files that it lacks come from the cache."""
+    """Reads a peer's state directory. Missing model files are read from the cache."""
 
     async def shares(self) -> Sequence[Share]:
         raise ConfigError(
@@ -167,7 +167,7 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
     folder = Folder(run.host)
     trust = TrustChain(manifest.run_id(), folder.read(RUN_PUBLIC_KEY_FILE) or b"")
     events = LogEvents(run=trust.run_id[:8])
-    events.emit("reading-folder", reason=f"no host answers, so the weights come from {run.root}")
+    events.emit("reading-folder", reason=f"the host is offline; reading weights from {run.root}")
     replica = _replica_state(folder, "Start 'decentra host' once, so that it fetches them")
 
     signed_log = SignedLog(manifest, trust)
@@ -218,7 +218,10 @@ def _scratch_folder() -> Iterator[Path]:
 
 
 def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> RoundHistory:
-    """Extends `signed_log` from a copy of the file, which SQLite would lock."""
+    """Loads the host's log into `signed_log` and returns the round history.
+
+    The log is read from a copy, because SQLite would lock the original.
+    """
     for file in (path, path.with_name(f"{path.name}-wal")):
         if file.is_file():
             shutil.copyfile(file, scratch / file.name)
@@ -239,7 +242,7 @@ def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> RoundHis
 def _weights_on_disk(
     replica: ReplicaState, signed_log: SignedLog, blob_folders: Sequence[Path], events: LogEvents
 ) -> dict[FragmentId, FragmentFiles]:
-    """Returns the files of the newest weights, and sets the log's state back to these weights."""
+    """Returns the files of the newest weights on disk, and rewinds the log's state to match."""
 
     def has_blob(digest: Digest) -> bool:
         return any(blob_path(folder, digest).is_file() for folder in blob_folders)

@@ -1,4 +1,4 @@
-"""Reads a run from its peers while the host is away, as far as their newest log."""
+"""Reads a run from its peers while the host is offline, using the newest log among them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from decentra.runs.reading.peer_survey import PeerSurvey, SurveyResult, open_sur
 from decentra.runs.reading.reader import RunReader
 from decentra.runtime.logs import LogEvents
 
-RETRY_S = 3 * timing.CALL_S  # a peer that has just got new entries is still fetching their weights
+RETRY_S = 3 * timing.CALL_S  # a peer with new log entries may still be fetching their weights
 
 T = TypeVar("T")
 
@@ -38,12 +38,13 @@ class _Newest:
 
 @dataclass(frozen=True)
 class PeerReader(RunReader):
-    """Reads what peers keep: the newest weights, their last updates, and the small files.
+    """Reads the data that peers store: the newest weights, recent updates and small files.
 
     Attributes:
-        survey: Reaches the peers.
-        downloader: Fetches blobs from them.
-        newest: Their latest answer. It is renewed after a failure, since they may have moved on.
+        survey: Queries the peers.
+        downloader: Fetches blobs from the peers.
+        newest: The latest survey result. It is refreshed after a failed request, because the peers
+            may have advanced to a later round.
     """
 
     survey: PeerSurvey
@@ -51,7 +52,7 @@ class PeerReader(RunReader):
     newest: _Newest
 
     async def refresh(self) -> None:
-        """Asks the peers again what they have."""
+        """Queries the peers again for their current state."""
         self.newest.result = await self.survey.ask()
 
     async def status(self) -> RunStatus:
@@ -71,7 +72,11 @@ class PeerReader(RunReader):
         return await retry(attempt, RETRY_S, self.events)
 
     def earlier_states(self, fragment: FragmentId) -> Sequence[log.FragmentState]:
-        """A host may go away after it has announced an update, and before a peer has fetched it."""
+        """Returns the fragment's earlier states, newest first, as fallbacks.
+
+        They are needed if the host went offline after announcing an update but before any peer
+        fetched it.
+        """
         return self.newest.result.earlier_states[fragment][::-1]
 
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:

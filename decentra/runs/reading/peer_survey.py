@@ -1,7 +1,8 @@
-"""Asks a run's peers what they know, for a party that was admitted before the host went away.
+"""Queries a run's peers for its state while the host is offline, using an earlier admission.
 
-The party's own peer may be running, and two p2p nodes cannot share an identity. So the reader has
-a temporary one, to which the party lends its credentials.
+The admitted peer may still be running on this machine, and two p2p nodes cannot share an identity.
+The reader therefore uses a temporary identity, to which the admitted peer or observer delegates its
+credentials.
 """
 
 from __future__ import annotations
@@ -35,19 +36,20 @@ from decentra.storage.contacts import MAX_CONTACTS, Contact, read_contacts, writ
 from decentra.storage.files import Folder
 
 FIRST_ANSWER_S = 3 * timing.CALL_S
-# How long the other peers have after the first answer, which may show an old log. A peer behind a
-# router answers late: its own addresses are probed for 2.5 s before its relay is tried.
+# How long to wait for other peers after the first response, whose log may be stale. A peer behind
+# NAT responds late, because its direct addresses are probed for 2.5 s before its relay is tried.
 OTHER_ANSWERS_S = timing.DIAL_S + timing.RECONNECT_S
 
 
 @dataclass(frozen=True)
 class SurveyResult:
-    """The run as the peer with the newest log knows it.
+    """The state of the run according to the peer with the newest log.
 
     Attributes:
-        status: The verified state. Peers that have answered are present, with their own counters.
-        entries: The signed entries from its newest snapshot on.
-        sources: The peers that have answered, those with the newest weights first.
+        status: The verified state. Peers that responded are marked as live, with their
+            self-reported counters.
+        entries: The signed log entries, starting with the newest snapshot.
+        sources: The peers that responded, starting with those that have the newest weights.
     """
 
     status: RunStatus
@@ -56,7 +58,7 @@ class SurveyResult:
 
     @cached_property
     def earlier_states(self) -> dict[FragmentId, list[log.FragmentState]]:
-        """Each fragment's states from its last rollback to before its newest, oldest first."""
+        """Each fragment's states since its last rollback, oldest first, excluding the newest."""
         newest: dict[FragmentId, log.FragmentState] = {}
         earlier = defaultdict[FragmentId, list[log.FragmentState]](list)
         for signed in self.entries:
@@ -78,11 +80,11 @@ class _Answer:
 
 
 class PeerSurvey:
-    """Asks the peers that this machine knows or finds in the DHT. Create it with `open_survey`.
+    """Queries the peers from saved contacts and from the DHT. Create it with `open_survey`.
 
     Attributes:
-        admission: The admission that is shown to the peers.
-        exchange: Sends requests to them.
+        admission: The admission that is presented to the peers.
+        exchange: Sends requests to the peers.
     """
 
     def __init__(
@@ -99,7 +101,7 @@ class PeerSurvey:
         )
 
     async def ask(self) -> SurveyResult:
-        """Returns what the peers know now.
+        """Queries all known peers and returns their combined view of the run.
 
         Raises:
             Unreachable: No peer answers, or all refuse this user's admissions.
@@ -112,7 +114,7 @@ class PeerSurvey:
             if answers:
                 return _combine(answers)
         refusals = [reason for reason in reasons if "revoked" in reason]
-        detail = (refusals or reasons or ["no address of one is known"])[0]
+        detail = (refusals or reasons or ["no peer address is known"])[0]
         raise Unreachable(f"no peer answers either ({detail})")
 
     def _credentials(self) -> bytes:
@@ -133,7 +135,7 @@ class PeerSurvey:
                 self._addresses[contact.peer] = tuple(dict.fromkeys(addresses))
 
     async def _collect_answers(self, reasons: list[str]) -> dict[PeerId, _Answer]:
-        """Returns the answers by peer, and adds the reason of each failure."""
+        """Returns the responses by peer, and appends the reason for each failure to `reasons`."""
         answers: dict[PeerId, _Answer] = {}
         loop = asyncio.get_running_loop()
 
@@ -167,7 +169,7 @@ class PeerSurvey:
 def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
     logs = [answer.signed_log for answer in answers.values()]
     newest = max(logs, key=lambda signed_log: signed_log.position)
-    # A revoked peer can still show an old log, and is believed in nothing else.
+    # A revoked peer's log is signed and therefore usable, but nothing else it reports is trusted.
     revoked = set[str]().union(*(signed_log.state.revoked for signed_log in logs))
     admitted = {peer: answer for peer, answer in answers.items() if peer not in revoked}
     if not admitted:
@@ -202,10 +204,10 @@ def _contacts_of(admissions: Iterable[LocalAdmission]) -> list[Contact]:
 async def open_survey(
     invite: Invite, admissions: Sequence[LocalAdmission]
 ) -> AsyncIterator[PeerSurvey]:
-    """Starts a p2p node with a temporary identity.
+    """Starts a p2p node with a temporary identity, and yields a `PeerSurvey` that uses it.
 
     Args:
-        invite: Names the run and its bootstrap nodes.
+        invite: The invite, which specifies the run and its bootstrap nodes.
         admissions: At least one result of `find_admissions`.
 
     Raises:
@@ -222,7 +224,7 @@ async def open_survey(
 
 
 class _QuietEvents(LogEvents):
-    """Logs the node's events for debugging only. The reader says itself that the host is away."""
+    """Logs the node's events at debug level, since the reader already reports the host's outage."""
 
     def emit(self, event: str, **fields: object) -> None:
         super().emit(f"reader-{event}", **fields)

@@ -1,7 +1,7 @@
 """Reads a run without training in it. Every file is verified against its digest.
 
-`status`, `history` and `pull` all use a `RunReader`. `HostReader` asks the host, and `sources`
-chooses another one while the host is away.
+`status`, `history` and `pull` all use a `RunReader`. `HostReader` reads from the host. The
+`sources` module selects a different reader when the host is offline.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ from decentra.runs.reading.admissions import find_invited_peers, remember_as_obs
 from decentra.runtime.logs import LogEvents
 from decentra.storage.round_history import RoundHistory
 
-# A peer that saves the model takes its own weights after the host has been silent for this long.
+# A peer that is saving the model falls back to its local weights after the host has been
+# unresponsive for this long.
 MAX_SILENCE_S = 12 * timing.CALL_S
 ENTRIES_PER_REQUEST = 2000
 
@@ -55,12 +56,12 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class History:
-    """A run's past.
+    """The recorded history of a run.
 
     Attributes:
-        state: The run after its last entry.
-        entries: Its log, verified.
-        evaluations: The losses that its peers reported.
+        state: The run's state after the last log entry.
+        entries: The verified log entries.
+        evaluations: The losses reported by the peers.
     """
 
     state: RunState
@@ -69,7 +70,7 @@ class History:
 
     @property
     def manifest(self) -> Manifest:
-        """The run's rules."""
+        """The run's manifest."""
         return self.state.manifest
 
 
@@ -77,8 +78,8 @@ class History:
 class RunReader(ABC):
     """A source of a run's log, weights and files.
 
-    Methods raise `Unreachable` if the source does not deliver, and `IntegrityError` if what it
-    delivers contradicts the manifest or the log.
+    Methods raise `Unreachable` if the source cannot provide the data, and `IntegrityError` if the
+    data does not match the manifest or the log.
 
     Attributes:
         manifest: The run's manifest.
@@ -92,7 +93,7 @@ class RunReader(ABC):
 
     @abstractmethod
     async def status(self) -> RunStatus:
-        """Returns the run with the newest weights of the source. Peers have no counters."""
+        """Returns the run's status as of the source's newest weights, without peer counters."""
 
     @abstractmethod
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
@@ -104,34 +105,34 @@ class RunReader(ABC):
 
     @abstractmethod
     async def evaluations(self) -> Sequence[PeerEvaluation] | None:
-        """Returns the evaluations of the peers that are not revoked, each peer's oldest first.
+        """Returns the evaluations of all non-revoked peers, oldest first for each peer.
 
         Only a host records them, so other sources return None.
         """
 
     async def live_status(self) -> RunStatus:
-        """Like `status`, but with what peers report about themselves, if the source has that."""
+        """Like `status`, but includes the peers' self-reported counters if the source has them."""
         return await self.status()
 
     async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Makes a request, and repeats it for as long as that may help."""
+        """Makes a request. Subclasses retry it after transient failures."""
         return await request()
 
     def earlier_states(self, fragment: FragmentId) -> Sequence[FragmentState]:
-        """Returns what may stand in for weights that the source lacks, the newest first."""
+        """Returns fallback states for a fragment whose newest weights are missing, newest first."""
         return ()
 
     async def round_history(self) -> RoundHistory | None:
-        """Returns the updates that lead to earlier rounds; None unless the source is a host's."""
+        """Returns the history for rebuilding earlier rounds, or None unless reading a host."""
         return None
 
     async def shares(self) -> Sequence[Share]:
-        """Returns the fixed shares of all owners of experts."""
+        """Returns the expert subsets that are permanently assigned to peers."""
         status = await self.status()
         return status.state.shares()
 
     async def blob(self, digest: Digest, max_bytes: int = PART_BYTES) -> bytes:
-        """Returns a blob that the manifest or a kept round names."""
+        """Returns a blob referenced by the manifest or by a retained round, with retries."""
         return await self.retry(lambda: self.fetch(GetBlob(digest), max_bytes))
 
     async def layout(self) -> Layout:
@@ -139,7 +140,7 @@ class RunReader(ABC):
         return unpack_layout(await self.blob(self.manifest.layout_digest), self.manifest)
 
     async def old_update(self, digest: Digest, max_bytes: int) -> bytes:
-        """Like `blob`, but raises at once if the source has deleted the update."""
+        """Like `blob`, but raises immediately if the source has deleted the update."""
         return await self.fetch(GetBlob(digest), max_bytes)
 
     async def small_file(self, name: str) -> bytes:
@@ -181,13 +182,14 @@ class RunReader(ABC):
 
 @dataclass(frozen=True)
 class HostReader(RunReader):
-    """Reads a run from its host. Its downloads outlast an outage.
+    """Reads a run from its host. Downloads are retried during an outage.
 
     Attributes:
         client: Calls the averaging service.
-        downloader: Fetches blobs with it.
-        remember: Keeps an admission and the addresses of these peers. A peer needs neither.
-        local: A source on this machine. What it has is not downloaded.
+        downloader: Fetches blobs through `client`.
+        remember: A callback that saves an observer admission and the given peers' addresses. None
+            when reading with a peer's credentials.
+        local: A source on this machine, which is tried before downloading.
     """
 
     client: AveragingClient
@@ -199,14 +201,17 @@ class HostReader(RunReader):
         return await self.client.status(self.manifest, with_counters=False)
 
     async def live_status(self) -> RunStatus:
-        """Also keeps what this user needs to ask the peers while the host is away."""
+        """Returns the live status, and saves what is needed to query peers without the host."""
         status = await self.client.status(self.manifest)
         if self.remember is not None:
             await self.remember(status.swarm.peers)
         return status
 
     async def history(self) -> History:
-        """Returns the whole log, which only a host has; after a take-over, from a snapshot on."""
+        """Downloads and verifies the full log, which only the host has.
+
+        After a take-over, the log starts at a snapshot.
+        """
         entries = []
         signed_log = SignedLog(self.manifest, self.trust)
         number = 0
@@ -232,8 +237,8 @@ class HostReader(RunReader):
     async def evaluations(self) -> Sequence[PeerEvaluation] | None:
         try:
             evaluations = await self.client.evaluations()
-        except DecentraError as error:  # what peers report must not break `pull`
-            what = "reading the peers' losses, so pull can neither show nor judge them"
+        except DecentraError as error:  # invalid peer reports must not break `pull`
+            what = "reading the peers' losses, so pull cannot show or check them"
             self.events.emit("operation-failed", what=what, reason=str(error))
             return None
         return evaluations
@@ -259,9 +264,10 @@ class HostReader(RunReader):
 async def read_only_client(
     invite: Invite, key: Keypair | None = None, credentials: bytes = b""
 ) -> AsyncIterator[AveragingClient]:
-    """Opens a client that has only the invite's token, so it can read but is no peer.
+    """Opens a client that authenticates with the invite's token and can read the run.
 
-    With a `key` it can also join as an observer, or read with the `credentials` of that key.
+    The client is not a peer. Given a `key`, it can also join as an observer, or read with the
+    `credentials` issued to that key.
     """
     trust = TrustChain(invite.run_id, invite.run_public)
     client = AveragingClient(
@@ -289,18 +295,21 @@ async def open_reader(
 ) -> AsyncIterator[HostReader]:
     """Connects to a run's host.
 
-    A peer outlasts its invite. So if the host refuses that, this reads as a peer that came with it.
+    A peer's admission stays valid after its invite expires. If the host rejects the invite, this
+    function therefore uses the credentials of a local peer that joined with the same invite.
 
     Args:
-        invite: Leads to the run.
-        needs_weights: Join as an observer. Status and log need only the invite's token.
+        invite: The invite to the run.
+        needs_weights: Whether to join as an observer, which is required to download weights.
+            Reading the status and the log requires only the invite's token.
         local: See `HostReader`.
-        known: A log that tells where the host is now, and which hosts were replaced.
-        own_folder: The state directory of such a peer, if the caller knows it.
+        known: A known state of the run, used to find the host's current address and to reject hosts
+            that have been replaced.
+        own_folder: The state directory of a local peer whose credentials may be used, if known.
 
     Raises:
         Unreachable: The averaging service does not answer.
-        Refused: It does not accept the invite.
+        Refused: The service rejects the invite.
     """
     events = LogEvents(run=invite.run_id[:8])
     trust = TrustChain(invite.run_id, invite.run_public)

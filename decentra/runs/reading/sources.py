@@ -23,12 +23,12 @@ if TYPE_CHECKING:  # hivemind loads slowly, and is not installed on every platfo
 
 
 class HostOrPeers(AsyncExitStack):
-    """Finds a reader for an invite, and keeps its connections until the context ends.
+    """Provides a reader for an invite, and keeps its connections open until the context exits.
 
-    Its methods raise `Unreachable` if the host does not answer, and no peer answers this user.
+    The methods raise `Unreachable` if neither the host nor any peer responds to this user.
 
     Args:
-        invite: Leads to the run.
+        invite: The invite to the run.
         needs_weights: See `open_reader`.
     """
 
@@ -38,15 +38,18 @@ class HostOrPeers(AsyncExitStack):
         self._needs_weights = needs_weights
         self._host: HostReader | None = None
         self._peers: PeerReader | None = None
-        self._known: RunState | None = None  # the newest log of the peers
+        self._known: RunState | None = None  # the newest state reported by the peers
 
     async def live_status(self) -> RunStatus:
-        """Returns the current status from the host, or from peers if the host is away."""
+        """Returns the current status from the host, or from peers if the host is offline."""
         reader = await self.reader()
         return await reader.live_status()
 
     async def reader(self) -> RunReader:
-        """Returns the host, also if only the peers know where it has moved, and else the peers."""
+        """Returns a reader for the host if it is reachable, and otherwise a reader for the peers.
+
+        If the peers report a new address for the host, that address is tried as well.
+        """
         try:
             return await self._reach_host()
         except Unreachable as host_error:
@@ -74,7 +77,7 @@ class HostOrPeers(AsyncExitStack):
         else:
             if self._known is not None:
                 await self._host.client.follow(self._known.term, self._known.addresses)
-            await self._host.signed_entries(after=MAX_COUNT, limit=1)  # the smallest answer
+            await self._host.signed_entries(after=MAX_COUNT, limit=1)  # a minimal liveness check
         return self._host
 
     async def _reach_peers(self, admissions: Sequence[LocalAdmission]) -> PeerReader:
@@ -103,15 +106,16 @@ async def open_source(
     """Opens a run for reading.
 
     Args:
-        source: An invite, a peer's state directory, or the run's folder. That folder is only read
-            if its host does not answer, since the host may have moved to another machine.
-        own_folder: The state directory of a peer that has just left the invite's run. It tells
-            where the host is now, and spares the download. No other peers are asked.
+        source: An invite, a peer's state directory, or the run's folder. The run's folder is read
+            only if the host does not respond, because the host may have moved to another machine.
+        own_folder: The state directory of a peer that has just left the invite's run. It provides
+            the host's current address, and weights found there are not downloaded. No other peers
+            are queried.
 
     Raises:
         ConfigError: The folder has no run, or no weights.
         Unreachable: The host of an invite does not answer, and no peer answers this user.
-        IntegrityError: The folder's log was edited.
+        IntegrityError: The folder's log has been modified.
     """
     async with AsyncExitStack() as stack:
         reader: RunReader
@@ -129,7 +133,7 @@ async def open_source(
 async def _open_host_with_folder(stack: AsyncExitStack, invite: Invite, root: Path) -> RunReader:
     local = None
     known = None
-    with suppress(DecentraError, OSError):  # the host has everything that a damaged folder lacks
+    with suppress(DecentraError, OSError):  # if the folder is corrupt, download from the host
         local = stack.enter_context(open_peer_folder(root))
         known = (await local.status()).state
     opening = open_reader(invite, local=local, known=known, own_folder=root)
@@ -139,7 +143,7 @@ async def _open_host_with_folder(stack: AsyncExitStack, invite: Invite, root: Pa
 async def _open_host_or_peers(stack: AsyncExitStack, invite: Invite) -> RunReader:
     source = await stack.enter_async_context(HostOrPeers(invite, needs_weights=True))
     reader = await source.reader()
-    with suppress(DecentraError):  # what peers report must not break `pull`
+    with suppress(DecentraError):  # invalid peer reports must not break `pull`
         status = await reader.live_status()
         if status.view_of is not None:
             reason = (

@@ -106,7 +106,7 @@ def test_a_take_over_needs_the_run_key_and_a_peers_state(hosted: HostedRun, tmp_
 
 def test_a_directory_without_an_invite_says_what_to_do(tmp_path: Path) -> None:
     result = decentra("status", tmp_path)
-    result.refused(USAGE, f"{tmp_path} is no run directory", "decentra init")
+    result.refused(USAGE, f"{tmp_path} is not a run directory", "decentra init")
 
     run = LocalCluster(tmp_path).init()
     result = decentra("status", run.root)

@@ -62,7 +62,7 @@ def test_a_run_cannot_be_hosted_twice(hosted: HostedRun) -> None:
 def test_a_missing_run_directory_points_to_init(command: str, tmp_path: Path) -> None:
     subject = ("token",) if command == "revoke" else ()
     result = decentra(command, tmp_path / "nothing", *subject)
-    result.refused(USAGE, "no run directory", "decentra init")
+    result.refused(USAGE, "not a run directory", "decentra init")
 
 
 def test_init_never_overwrites_a_run(offline: RunDir) -> None:

@@ -188,7 +188,7 @@ def test_a_run_ends_with_its_result_when_the_last_scores_are_in() -> None:
     text = describe_result(report_chosen_result(state))
     assert "The result is round 1 of 3" in text
     assert "2.400  2.100" in text
-    assert "gained nothing" not in text
+    assert "has not improved" not in text
 
     copy = RunState(state.manifest)
     copy.apply(state.number, state.snapshot())
@@ -287,7 +287,7 @@ def test_a_stopped_run_validates_the_round_that_it_has_reached() -> None:
     assert score(coordinator, ANNA, 2.0)
     assert score(coordinator, BEN, 1.0)
     warning = report_chosen_result(coordinator.state)["warning"]
-    assert "gained nothing on the held-out rows of anna." in warning
+    assert "has not improved on the held-out rows of anna." in warning
 
 
 def test_scores_of_rounds_that_were_taken_back_do_not_count() -> None:

@@ -139,7 +139,7 @@ def test_a_clipped_peer_gets_careful_advice_and_a_revoked_one_none() -> None:
 def test_steps_far_beyond_the_bound_are_named_before_the_first_round() -> None:
     run = SlicedRun(anna=5000, ben=300, cleo=200)
     notice, _ = run.status()["coverage_warnings"]
-    assert "as if it made 600" in notice
+    assert "as if it took 600" in notice
     run.write(log.Allowed("anna"))
     assert not bound_notices(run.state)
 
@@ -274,4 +274,4 @@ def test_one_clipped_slice_does_not_deepen_the_rollback_for_a_missed_round() -> 
     run.close(anna=1)
     (warning,) = run.status()["coverage_warnings"]
     assert warning.endswith("--to 3")
-    assert "hostile" not in warning
+    assert "malicious" not in warning
