@@ -17,7 +17,6 @@ Figures other than those of `encoders` are from test rows.
 
 from __future__ import annotations
 
-import json
 import shutil
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -26,16 +25,18 @@ from statistics import fmean
 from typing import Any
 
 from decentra import Router
-from decentra.simulation.report import EVERYBODY
 from tests.bench import banking, parts_router, parts_sizes
 from tests.bench.commands import FASTER_ON_A_CPU, run_decentra, scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.results_trial import MODEL, TRADE_NAMES, TRADES, read_trades
-from tests.documents.generate import RESULTS
 from tests.support.chats import write_jsonl
 from tests.support.owners import contents_of
 
 Result = dict[str, Any]
+
+# Test losses from `tests.bench.results --only trades` at 28e08165. Neither model uses decentra.
+BASE_LOSS = 1.957
+TRL_LOSS = 1.590
 
 
 def data_of(keep: Path, owner: str) -> Path:
@@ -86,8 +87,6 @@ def reach(router: Router, questions: Mapping[str | None, Sequence[str]]) -> floa
 
 
 def measure_trades(keep: Path, num_seeds: int) -> Result:
-    rivals = json.loads((RESULTS / "results.json").read_text())["figures"]["trades"]["losses"]
-    base_loss, trl_loss = rivals["base"][EVERYBODY], rivals["trl"][EVERYBODY]
     files = [TRADES / "test" / f"{name}.jsonl" for name in TRADE_NAMES]
     ways = {
         "routed": partial(library_of, keep, owners=TRADE_NAMES),
@@ -99,7 +98,7 @@ def measure_trades(keep: Path, num_seeds: int) -> Result:
     for way, make in ways.items():
         losses = [evaluate(make(seed), files)["loss"] for seed in range(num_seeds)]
         figures[f"{way}_losses"] = losses
-        figures[f"{way}_gain_over_trl"] = (base_loss - fmean(losses)) / (base_loss - trl_loss)
+        figures[f"{way}_gain_over_trl"] = (BASE_LOSS - fmean(losses)) / (BASE_LOSS - TRL_LOSS)
     router = Router(library_of(keep, 0, TRADE_NAMES))
     return {"trades": figures | {"reach": reach(router, parts_router.trades("test"))}}
 
