@@ -29,8 +29,8 @@ KINDS_IN_GUIDE = {
     "async, LoRA": "async adapter",
     "async, LoRA on an MoE": "async MoE adapter",
     "async, from scratch": "pretraining",
-    "own loop": "own loop",
-    "own loop, sync with up to 6 rounds": "short own loop",
+    "custom loop": "own loop",
+    "custom loop, sync with up to 6 rounds": "short own loop",
 }
 
 Create = Callable[[Path, Settings], object]
