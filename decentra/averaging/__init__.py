@@ -1,1 +1,4 @@
-"""The averaging service over gRPC: server, client and TLS. `protocol` makes the decisions."""
+"""The gRPC server, client and TLS setup of the averaging service.
+
+The averaging service coordinates a run and writes its log. Its decision logic is in `protocol`.
+"""

@@ -1,4 +1,8 @@
-"""Decides which callers may read a run, and whose budgets their calls count for."""
+"""Authenticates callers of the averaging service and assigns each call to a resource quota.
+
+A party is an authenticated caller. Its quota (called a budget in the code) limits the memory and
+event loop time that its calls may use.
+"""
 
 from __future__ import annotations
 
@@ -24,21 +28,21 @@ from decentra.protocol.messages import NO_PEER, Role
 from decentra.protocol.version import PROTOCOL_VERSION
 from decentra.runtime.transport.listener import Listener
 
-MAX_UNADMITTED_CALLS = 16  # on one connection, finished or not
+MAX_UNADMITTED_CALLS = 16  # Total per unauthenticated connection, including finished calls.
 
 CallMetadata = dict[str, Any]
 
 
 class AccessControl:
-    """Checks the metadata of the service's calls.
+    """Authenticates and authorises calls to the service based on their gRPC metadata.
 
     Args:
         trust: Verifies credentials and tokens.
         wall: Returns the Unix time.
-        listener: The service's public port.
-        host: The storage peer beside the service. Like the organiser, it has no budget.
-        manifest: The run's rules.
-        has_budget: Returns whether a peer has a budget of its own now.
+        listener: The listener on the service's public port.
+        host: The id of the host's storage peer. Like the organiser, it is exempt from quotas.
+        manifest: The run's manifest.
+        has_budget: Returns whether a peer currently has a dedicated quota.
     """
 
     def __init__(
@@ -60,11 +64,13 @@ class AccessControl:
         self._check_ownership = lru_cache(NUM_CACHED_ADMISSIONS)(partial(trust.verify, Ownership))
 
     def begin_call(self, context: Any) -> Call:
-        """Admits the call's connection if the metadata allows that, or else counts the call.
+        """Returns a new `Call`, and admits its connection if the metadata authenticates the caller.
+
+        Calls on an unauthenticated connection count towards `MAX_UNADMITTED_CALLS`.
 
         Raises:
-            Unreachable: The connection has ended, or has made too many calls without credentials.
-            VersionMismatch: The caller speaks another protocol.
+            Unreachable: The connection is closed, or has made too many calls without credentials.
+            VersionMismatch: The caller uses a different protocol version.
         """
         port = context.peer().rpartition(":")[2]
         connection = self._listener.connection_from(int(port)) if port.isdecimal() else None
@@ -89,48 +95,52 @@ class AccessControl:
         return call
 
     def admit(self, call: Call, party: Party) -> None:
-        """Moves a call and its connection to the budgets of a party."""
+        """Assigns a call and its connection to a party's quota."""
         if party.peer == self._host:
             self.exempt(call, "the host")
             return
-        if not party.invite:  # in an open run, an address stands in for the invite
+        if not party.invite:  # In an open run, the IP address is used in place of an invite.
             party = replace(party, invite=f"at {call.connection.address}")
         call.party = replace(party, has_budget=self._has_budget(party.peer))
         self._listener.admit(call.connection, call.party.holder)
         self._budgets.admit(call.connection, call.party)
 
     def give_place(self, call: Call, party: Party) -> None:
-        """Like `admit`, for a peer that may just have got the place of another."""
+        """Like `admit`, but first withdraws the quotas of peers that have lost their slot.
+
+        Use this for a peer that may have just taken over another peer's slot in the run.
+        """
         self._budgets.take_back(self._has_budget)
         self.admit(call, party)
 
     def exempt(self, call: Call, owner: str) -> None:
-        """Frees a call and its connection from all budgets, so that they wait for no party."""
+        """Exempts a call and its connection from all quotas, so they are never throttled."""
         call.party = None
         self._listener.admit(call.connection, owner)
         self._budgets.release(call.connection)
 
     def end_revoked(self) -> None:
-        """Ends the connections, calls and queued work of all parties that are revoked."""
+        """Terminates the connections, calls and queued work of all revoked parties."""
         self._budgets.end_revoked(self._trust.revoked)
 
     def check_peer(self, metadata: CallMetadata) -> Admission:
-        """Returns the admission of a caller that has proved to own it, or raises `Refused`."""
+        """Returns the caller's admission, or raises `Refused` if it cannot prove ownership."""
         admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
-        # A revoked peer has seen the credentials of all others.
+        # Credentials alone are not enough, because peers (including revoked ones) have seen each
+        # other's credentials.
         self._check_ownership(metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
         return admission
 
     def check_reader(self, metadata: CallMetadata) -> Role | None:
         """Checks that a caller may read the run's manifest, log and status.
 
-        That takes a peer's credentials or an invite's token, unless admission is open.
+        Reading requires a peer's credentials or an invite token, unless admission is open.
 
         Returns:
-            The caller's role, or None if it has not proved to be a peer.
+            The caller's role, or None if the caller is not authenticated as a peer.
 
         Raises:
-            Refused: The caller may not read.
+            Refused: The caller is not authorised to read the run.
         """
         credentials = metadata.get(rpc.CREDENTIALS_KEY, b"")
         if credentials:
@@ -144,12 +154,12 @@ class AccessControl:
 
         token = metadata.get(rpc.TOKEN_KEY, b"")
         if not token:
-            raise Refused("this run is by invitation: show an admission or an invite's token")
+            raise Refused("this run is by invitation: an admission or an invite token is required")
         self._trust.check_token(token, self._wall())
         return None
 
     def _party_in(self, metadata: CallMetadata) -> Party | None:
-        """Returns the party whose own credentials or valid token a call shows, if any."""
+        """Returns the party identified by a call's credentials or invite token, or None."""
         with suppress(Refused):
             return self.check_peer(metadata).party
         if rpc.TOKEN_KEY in metadata:
@@ -161,9 +171,11 @@ class AccessControl:
 
 def _check_version(metadata: CallMetadata) -> None:
     ours = str(PROTOCOL_VERSION)
-    # A client's first call names no version. It learns the service's from the reply.
+    # A client's first call includes no version. The client reads the service's version from the
+    # reply.
     theirs = metadata.get(rpc.PROTOCOL_KEY, ours)
     if theirs != ours:
         raise VersionMismatch(
-            f"the service speaks protocol {ours}, the caller {theirs[:20]}; update the older one"
+            f"the service uses protocol {ours} and the caller uses {theirs[:20]}; update the older "
+            "one"
         )

@@ -1,11 +1,14 @@
-"""Gives the calls of admitted parties their budgets, and ends them when a party is revoked.
+"""Enforces memory and CPU quotas on gRPC calls, and terminates the calls of revoked parties.
 
-Handlers see a call only as a `Call`, so none of them has to remember either.
+A party is an authenticated caller, and a holder is the account that its usage is charged to (see
+`Party.holder`). Handlers access a call only through `Call`, so they do not have to implement quotas
+or revocation themselves.
 
-A connection's memory is what it has sent and no handler has read, what its handlers hold for it,
-and a fixed amount for itself and for each open call. A caller that is ahead of its handlers is held
-back by TCP, so one that waits holds little. If a holder or all together have too much nevertheless,
-the largest connection of the largest holder is closed.
+A connection's memory usage is the sum of the received bytes that no handler has read yet, the bytes
+that its handlers retain, and a fixed overhead for the connection and each open call. TCP
+backpressure slows down a client that sends faster than its handlers read, so a waiting client uses
+little memory. If the per-holder limit or the total limit is still exceeded, the largest connection
+of the holder with the highest usage is closed.
 """
 
 from __future__ import annotations
@@ -27,19 +30,20 @@ from decentra.runtime.transport.listener import Connection
 
 T = TypeVar("T")
 
-MAX_HOLDER_BYTES = MAX_BATCH_BYTES + (8 << 20)  # the largest thing to hold is a peer's log
-# All holders together have the first, and the second for each place of the run.
+MAX_HOLDER_BYTES = MAX_BATCH_BYTES + (8 << 20)  # The largest buffered item is a peer's log.
+# The total memory limit is COMMON_BYTES plus PLACE_BYTES for each peer slot in the run.
 COMMON_BYTES = 64 << 20
 PLACE_BYTES = 3 << 20
 READ_AHEAD_BYTES = 1 << 20
-# A connection that is further ahead is read from this often, since a message may be larger.
+# A connection that exceeds READ_AHEAD_BYTES is still read at this interval, because a single
+# message may be larger than that limit.
 AHEAD_PAUSE_S = timing.RETRY_S / 2
 CONNECTION_BYTES = 64 << 10
 CALL_BYTES = 32 << 10
-# TLS and HTTP/2 add bytes to each message, and answer each. No handler reads those.
+# Allowance for TLS and HTTP/2 framing and acknowledgements, which handlers never read.
 OVERHEAD_BYTES = 256
 OVERHEAD_FRACTION = 0.01
-# The CPU time that no handler sees, since gRPC and the listener spend it.
+# Estimated CPU time spent in gRPC and the listener, which handlers cannot measure.
 HANDSHAKE_S = 5e-3
 CALL_S = 1e-3
 PIECE_S = 2e-5  # for each read from a caller's socket
@@ -47,14 +51,14 @@ PIECE_S = 2e-5  # for each read from a caller's socket
 
 @dataclass(eq=False)
 class _Usage:
-    """The resources of an admitted connection.
+    """The resource usage of an authenticated connection.
 
     Attributes:
-        party: That of its newest call.
-        calls: Those that are open.
-        unread_bytes: What it has sent and no handler has read.
-        has_room: Is set while it is within `READ_AHEAD_BYTES`.
-        resuming: Waits until it may be read from again. None if it is not paused.
+        party: The party that made the connection's most recent call.
+        calls: The connection's open calls.
+        unread_bytes: The number of received bytes that no handler has read yet.
+        has_room: Set while `unread_bytes` is at most `READ_AHEAD_BYTES`.
+        resuming: The task that will resume reading from the connection. None if it is not paused.
     """
 
     party: Party
@@ -70,13 +74,13 @@ class _Usage:
 
 
 class CallBudgets:
-    """The memory and the time of all admitted parties.
+    """Tracks and limits the memory and event loop time used by all authenticated parties.
 
     Args:
-        max_peers: The places of the run.
+        max_peers: The number of peer slots in the run.
 
     Attributes:
-        time: Their time in the event loop.
+        time: The rate limiter for event loop time.
     """
 
     def __init__(self, max_peers: int) -> None:
@@ -89,12 +93,12 @@ class CallBudgets:
         )
 
     def party_of(self, connection: Connection) -> Party | None:
-        """Returns the party that pays for a connection; None if it has no budget here."""
+        """Returns the party that a connection is charged to, or None if it is not tracked."""
         usage = self._usage.get(connection)
         return None if usage is None else usage.party
 
     def admit(self, connection: Connection, party: Party) -> None:
-        """Counts a connection for a party from now on."""
+        """Charges a connection's usage to a party from now on."""
         if connection not in self._usage:
             self._usage[connection] = _Usage(party)
             connection.on_received = lambda num_bytes: self._receive(connection, num_bytes)
@@ -105,7 +109,7 @@ class CallBudgets:
         self._memory.add(connection, party.holder, size=usage.num_bytes)
 
     def release(self, connection: Connection) -> None:
-        """Stops counting a connection."""
+        """Stops tracking a connection."""
         usage = self._usage.pop(connection, None)
         self._memory.discard(connection)
         if usage is not None and usage.resuming is not None:
@@ -113,7 +117,7 @@ class CallBudgets:
             connection.set_paused(False)
 
     def take_back(self, has_budget: Callable[[PeerId], bool]) -> None:
-        """Moves the connections of peers that have lost their places to the observers' budget."""
+        """Moves the connections of peers that have lost their slot to the observers' quota."""
 
         def is_outdated(party: Party) -> bool:
             return party.has_budget and not has_budget(party.peer)
@@ -126,9 +130,10 @@ class CallBudgets:
                 self.admit(connection, replace(usage.party, has_budget=False))
 
     def end_revoked(self, revoked: Collection[str]) -> None:
-        """Closes each connection of a revoked party, once its stream has had time to say why.
+        """Closes all connections of revoked parties, after a short delay for sending the reason.
 
-        gRPC then cancels the handlers of its calls, which frees their turns and their memory.
+        gRPC then cancels the handlers of their calls, which releases their memory and their turns
+        in the transfer queues.
         """
         for connection, usage in self._usage.items():
             parties = {usage.party, *filter(None, (call.party for call in usage.calls))}
@@ -137,7 +142,7 @@ class CallBudgets:
 
     @contextmanager
     def counting(self, call: Call) -> Iterator[None]:
-        """Counts a call for as long as it is open."""
+        """Tracks a call's resource usage for the duration of the `with` block."""
         usage = self._usage.get(call.connection)
         if usage is None:
             yield
@@ -150,18 +155,21 @@ class CallBudgets:
         finally:
             usage.calls.remove(call)
             if not usage.calls:
-                usage.unread_bytes = 0  # gRPC has dropped what no handler has read
+                usage.unread_bytes = 0  # gRPC has discarded the unread bytes.
             self.update(call.connection)
 
     def note_read(self, connection: Connection, num_bytes: int) -> None:
-        """Notes a message that a handler has taken from gRPC."""
+        """Records that a handler has read a message of `num_bytes` from gRPC."""
         if usage := self._usage.get(connection):
             consumed_bytes = num_bytes * (1 + OVERHEAD_FRACTION) + OVERHEAD_BYTES
             usage.unread_bytes = max(0.0, usage.unread_bytes - consumed_bytes)
             self.update(connection)
 
     def _receive(self, connection: Connection, num_bytes: int) -> None:
-        """A party that has to wait is not read from, since even a call that it cancels costs."""
+        """Accounts for received bytes, and pauses the connection if it is over a limit.
+
+        A throttled party's connection is paused because even calls that it cancels use CPU time.
+        """
         usage = self._usage.get(connection)
         if usage is None:
             return
@@ -179,12 +187,12 @@ class CallBudgets:
                 await usage.has_room.wait()
         await self.time.wait(usage.party.holder)
         if not usage.calls:
-            usage.unread_bytes = 0  # they were pings, or the rest of a call that has ended
+            usage.unread_bytes = 0  # The bytes were pings or leftovers from a finished call.
         usage.resuming = None
         connection.set_paused(False)
 
     def update(self, connection: Connection) -> None:
-        """Counts a connection's memory anew."""
+        """Recomputes a connection's memory usage."""
         usage = self._usage.get(connection)
         if usage is None:
             return
@@ -197,15 +205,16 @@ class CallBudgets:
 
 @dataclass(eq=False)
 class Call:
-    """One call of the service.
+    """A gRPC call to the service, with resource accounting.
 
     Attributes:
         context: gRPC's context.
         metadata: The call's metadata.
-        connection: The connection that carries it.
-        party: Pays for it. None for a stranger, the organiser and the host's own peer.
-        budgets: Those of all parties.
-        held_bytes: What its handler keeps in memory for it.
+        connection: The underlying connection.
+        party: The party that is charged for the call. None for unauthenticated clients, the
+            organiser and the host's storage peer.
+        budgets: The quotas of all parties.
+        held_bytes: The number of bytes that the handler retains in memory for this call.
     """
 
     context: Any
@@ -216,32 +225,33 @@ class Call:
     held_bytes: int = 0
 
     async def timed(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Awaits a part of the call's handler, at the cost of its party."""
+        """Awaits a coroutine, and charges its CPU time to the call's party."""
         return await self.budgets.time.run(coroutine, self.charge)
 
     def charge(self, spent_s: float) -> None:
-        """Charges the call's party for time that another task has spent on it."""
+        """Charges the call's party for CPU time that was spent on its behalf."""
         if self.party is not None:
             self.budgets.time.charge(self.party.holder, spent_s)
 
     def hold(self, num_bytes: int) -> None:
-        """Counts memory until the call ends."""
+        """Adds `num_bytes` to the call's memory usage until the call ends."""
         self.held_bytes += num_bytes
         self.budgets.update(self.connection)
 
     async def read(self, timeout_s: float | None = None) -> bytes | None:
-        """Returns the caller's next message, or None after its last.
+        """Returns the caller's next message, or None at the end of the stream.
 
         Raises:
-            TimeoutError: The caller was silent for `timeout_s`.
+            TimeoutError: No message arrived within `timeout_s`.
         """
-        # A party that has to wait is not read from, so that time is no silence of its own.
+        # A throttled party's connection is paused, so exclude that time from the timeout.
         await self._wait_for_time()
         async with asyncio.timeout(timeout_s):
             data = await self.context.read()
         if data is grpc.aio.EOF:
             return None
-        await self._wait_for_time()  # many of its calls may have got a message at once
+        # Many of the party's calls may have received a message at the same time.
+        await self._wait_for_time()
         self.budgets.note_read(self.connection, len(data))
         return bytes(data)
 

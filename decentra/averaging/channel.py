@@ -1,7 +1,7 @@
 """Opens a gRPC channel to the averaging service, pinned to the TLS certificate of the run.
 
-The client sends no credentials, no token and no run id until it has verified that the run key
-signed for the certificate of the server that it reached.
+The client sends no credentials, token or run id until it has verified that the run key signed the
+fingerprint of the server's certificate.
 """
 
 from __future__ import annotations
@@ -44,22 +44,27 @@ from decentra.runtime.transport.hostnames import split_address
 from decentra.runtime.transport.protobuf import dump, parse
 from decentra.runtime.transport.streams import accepts_connections
 
-# Longer than the service's own deadline, whose error can name the reason for the delay.
+# Longer than the service's own timeout, so that the client receives the service's error, which
+# explains the delay.
 UNARY_CALL_S = timing.WRITE_S + timing.CALL_S
-FRAME_S = 6 * timing.CALL_S  # the longest silence before a frame of an answer
+FRAME_S = 6 * timing.CALL_S  # Maximum wait for the next frame of a response.
 MAX_ANSWER_BYTES = 1 << 30
-DIRECT_PROBE_S = 1.5 * timing.RETRY_S  # for a direct address, before a relay or a proxy is tried
+# Time allowed for a direct connection before a relay or a proxy is tried.
+DIRECT_PROBE_S = 1.5 * timing.RETRY_S
 
 
 class Pipes(Protocol):
-    """Leads to a service that cannot be dialled; see `gossip.service_pipe` and `proxy_pipes`."""
+    """Tunnels to a service that is not directly reachable.
+
+    See `gossip.service_pipe` and `proxy_pipes` for the implementations.
+    """
 
     async def socket_to(self, address: str, /) -> Path:
-        """Returns a Unix socket whose connections lead to the address."""
+        """Returns the path of a Unix socket that forwards connections to the address."""
         ...
 
     async def close(self) -> None:
-        """Ends all those connections."""
+        """Closes all forwarded connections."""
         ...
 
 
@@ -72,9 +77,10 @@ class PinnedChannel:
     Attributes:
         address: The service's `host:port`, or its relayed address.
         channel: The gRPC channel.
-        run: The run that the service serves.
+        run: The id of the service's run.
         certificate: The service's verified certificate.
-        signed_certificate: The same with its signature, as a peer's credentials need it.
+        signed_certificate: The serialised certificate with its signature, for use in a peer's
+            credentials.
         clock_offset_s: The service's Unix time minus this machine's.
         wall: Returns this machine's Unix time.
     """
@@ -88,7 +94,7 @@ class PinnedChannel:
     wall: Callable[[], float]
 
     def sign_fresh(self, key: Keypair | None, statement: Any) -> bytes:
-        """Signs a statement that expires soon by the service's clock, as a proof of presence."""
+        """Signs a statement with a short expiry on the service's clock, which limits replays."""
         assert key is not None, "a client without a key can only read"
         expires_at_s = self.wall() + self.clock_offset_s + limits.FRESH_S
         return sign_statement(key, self.run, statement, expires_at_s)
@@ -100,14 +106,14 @@ class PinnedChannel:
         metadata: rpc.Metadata = rpc.metadata_of(),
         timeout_s: float | None = UNARY_CALL_S,
     ) -> bytes:
-        """Calls a method of the proto file that has one reply, and returns that reply."""
+        """Calls a unary gRPC method and returns its response."""
         invoke = rpc.multicallable(self.channel, method)
         call = invoke(request, timeout=timeout_s, metadata=metadata)
         with client_errors(self.address, call):
             return bytes(await call)
 
     async def read(self, method: str, request: bytes, metadata: rpc.Metadata) -> list[Any]:
-        """Calls a method that replies with a stream of frames, and returns all their messages."""
+        """Calls a server-streaming gRPC method and returns the messages from all frames."""
         invoke = rpc.multicallable(self.channel, method)
         call = invoke(request, metadata=metadata)
         messages = []
@@ -129,7 +135,9 @@ class PinnedChannel:
                 with client_errors(self.address, call):
                     return await call.read()
         except TimeoutError:
-            raise Unreachable(f"the host at {self.address} is silent for {FRAME_S:g} s") from None
+            raise Unreachable(
+                f"the host at {self.address} did not respond for {FRAME_S:g} s"
+            ) from None
 
 
 async def open_channel(
@@ -142,21 +150,23 @@ async def open_channel(
 ) -> PinnedChannel:
     """Connects to the first address at which the run's service answers.
 
-    If all addresses fail, it raises the first error that says more than `Unreachable`.
+    If all addresses fail, the first error that is more specific than `Unreachable` is raised, if
+    there is one.
 
     Args:
         addresses: Candidates, as `host:port` or relayed addresses.
-        trust: The run that the service has to prove it belongs to.
+        trust: Verifies that the service belongs to the run.
         wall: Returns this machine's Unix time.
-        pipes: Leads to relayed addresses.
-        proxy_pipes: Leads through the HTTP proxy, if one is set and the direct way fails or stalls.
-        term: The highest known term. Hosts that it has replaced are passed over.
+        pipes: Provides connections to relayed addresses.
+        proxy_pipes: Provides connections through the HTTP proxy. Used if a proxy is configured and
+            the direct connection fails or stalls.
+        term: The latest known term. Hosts that this term's host has replaced are skipped.
 
     Raises:
         ConfigError: There is no address.
         Unreachable: No service answers.
         IntegrityError: A service answers without a valid certificate.
-        VersionMismatch: The service speaks another protocol version.
+        VersionMismatch: The service uses a different protocol version.
         ManifestMismatch: The service belongs to another run.
     """
     if not addresses:
@@ -170,7 +180,7 @@ async def open_channel(
             if pipes is None:
                 raise Unreachable(f"this client cannot use the relayed address {address[:200]!r}")
             return await _connect(address, trust, wall, await pipes.socket_to(address))
-        # Most direct addresses of such a host are those of its home network, and stay silent.
+        # The direct addresses of a host that uses a relay are usually private and do not respond.
         if has_relay and not await accepts_connections(*split_address(address), DIRECT_PROBE_S):
             return None
         return await _connect(address, trust, wall, pipe=None)
@@ -190,7 +200,7 @@ async def _open_first(
     connect: Callable[[str], Awaitable[PinnedChannel | None]],
     term: Term,
 ) -> PinnedChannel:
-    """Tries the addresses in order. `connect` returns None for one that is not worth an error."""
+    """Tries the addresses in order, skipping any for which `connect` returns None."""
     errors: list[DecentraError] = []
     for address in addresses:
         try:
@@ -200,7 +210,7 @@ async def _open_first(
             if pinned.certificate.host >= term.host:
                 return pinned
             await pinned.channel.close()
-            raise Unreachable(f"the host at {address} was replaced, and has not stopped")
+            raise Unreachable(f"the host at {address} was replaced, but is still running")
         except DecentraError as error:
             errors.append(error)
     specific_errors = [error for error in errors if not isinstance(error, Unreachable)]
@@ -211,9 +221,10 @@ async def _race(
     open_directly: Callable[[], Awaitable[PinnedChannel]],
     open_through_proxy: Callable[[], Awaitable[PinnedChannel]],
 ) -> PinnedChannel:
-    """Returns the first channel that opens. The direct way has a head start, as in RFC 8305.
+    """Races a direct connection against a proxied one, and returns the first channel to open.
 
-    It also goes on while the proxy is asked, so no proxy can keep a client from its host.
+    The direct attempt gets a head start, as in RFC 8305. It keeps running during the proxy attempt,
+    so a broken proxy cannot prevent the client from reaching the host.
     """
     direct = asyncio.ensure_future(open_directly())
     attempts = [direct]
@@ -267,7 +278,7 @@ async def _connect(
 async def _pin(
     address: str, channel: Any, fingerprint: bytes, trust: TrustChain, wall: Callable[[], float]
 ) -> PinnedChannel:
-    """Asks the server to describe itself, with an empty request, and verifies its reply."""
+    """Calls `Describe` with an empty request, verifies the reply and returns a pinned channel."""
     sent_at_s = wall()
     with client_errors(address):
         data = await rpc.multicallable(channel, "Describe")(dump(pb.Empty()), timeout=timing.CALL_S)

@@ -1,4 +1,4 @@
-"""A peer's gRPC client of the averaging service. It makes no decisions."""
+"""The gRPC client that peers use to call the averaging service, which coordinates a run."""
 
 from __future__ import annotations
 
@@ -58,10 +58,10 @@ MAX_ADDRESSES = 12
 
 
 class GrpcSession:
-    """A peer's long-lived stream to the service. `AveragingClient.connect` opens it.
+    """A peer's long-lived stream to the service, opened by `AveragingClient.connect`.
 
     Its methods raise `Unreachable` if the stream breaks or stalls, and `Refused` if the service
-    ends it on purpose.
+    deliberately closes it.
     """
 
     def __init__(self, pinned: PinnedChannel, call: Any) -> None:
@@ -84,7 +84,7 @@ class GrpcSession:
                 f"the averaging service at {self._address} did not accept the hello in time"
             ) from None
 
-        # The answer is a refusal, or the first frame that `messages` will yield.
+        # The response is either a refusal or the first frame that `messages` will yield.
         first_read = self._start_read()
         await asyncio.wait([first_read], timeout=timing.IDLE_S)
         if not first_read.done():
@@ -101,7 +101,7 @@ class GrpcSession:
             await self._write(frame)
 
     async def messages(self) -> AsyncIterator[Any]:
-        """Yields the service's messages until it closes the stream. Only one task may read.
+        """Yields the service's messages until the stream closes. Only one task may read at a time.
 
         Raises:
             RejectedPayload: A frame is malformed.
@@ -111,7 +111,7 @@ class GrpcSession:
                 yield message
 
     async def close(self) -> None:
-        """Ends the stream, after giving the messages that were sent a moment to arrive."""
+        """Closes the stream after briefly waiting for sent messages to be delivered."""
         with suppress(DecentraError, TimeoutError):
             async with asyncio.timeout(timing.RETRY_S):
                 with client_errors(self._address, self._call):
@@ -148,7 +148,7 @@ class GrpcSession:
         return read.result()
 
     def _start_read(self) -> asyncio.Task[bytes | None]:
-        # gRPC ends the stream if a read is cancelled, so reads have a task of their own.
+        # Cancelling a read makes gRPC close the stream, so each read runs in a separate task.
         if self._pending_read is None:
             self._pending_read = asyncio.create_task(self._read_from_call())
         return self._pending_read
@@ -160,23 +160,24 @@ class GrpcSession:
 
 
 class AveragingClient:
-    """Calls the averaging service of one run, and connects when needed.
+    """A client for one run's averaging service that connects on demand.
 
-    Every call may raise the errors of `open_channel`, and `Refused` if the service declines.
+    Every call may raise the same errors as `open_channel`, or `Refused` if the service rejects it.
 
     Args:
-        addresses: Where the service may be, as `host:port` or relayed addresses. It has to show
-            the run's certificate.
+        addresses: Candidate addresses of the service, as `host:port` or relayed addresses. The
+            server must present the run's certificate.
         trust: Verifies the service and its statements.
         key: This peer's identity. Without it the client cannot join.
         token: The token of the peer's invite.
         credentials: The credentials from an earlier `join`.
-        pipes: Leads to relayed addresses. The client closes it.
+        pipes: Provides connections to relayed addresses. It is closed together with the client.
         wall: Returns this machine's Unix time.
 
     Attributes:
-        addresses: The candidates, with the one that answered last in front.
-        credentials: What this peer shows to the service and to other peers. Empty before `join`.
+        addresses: The candidate addresses, starting with the one that responded most recently.
+        credentials: The credentials that this peer presents to the service and to other peers.
+            Empty before `join`.
     """
 
     def __init__(
@@ -202,7 +203,8 @@ class AveragingClient:
         self._ownership = b"" if key is None else sign_statement(key, trust.run_id, Ownership())
         self._pinned: PinnedChannel | None = None  # shared by all calls but `connect`
         self._connect_lock = asyncio.Lock()
-        # The host reads one upload of packets at a time. A second would hold up the connection.
+        # The host reads one packet upload at a time, so a concurrent upload would block the
+        # connection.
         self._packets_lock = asyncio.Lock()
 
     async def describe(self) -> tuple[Manifest, PinnedChannel]:
@@ -212,18 +214,18 @@ class AveragingClient:
             reply = parse(pb.DescribeReply, data)
             if not reply.manifest:
                 raise Refused(
-                    f"{pinned.address} shows the manifest to invited peers only; "
-                    "use an invite with a token"
+                    f"{pinned.address} serves the manifest to invited peers only; use an invite "
+                    "with a token"
                 )
             return self._trust.check_manifest(reply.manifest), pinned
 
     async def join(self, role: Role, process: str, name: str) -> None:
-        """Asks to be admitted, and stores the result in `credentials`.
+        """Requests admission to the run, and stores the result in `credentials`.
 
         Args:
-            role: The role to ask for.
+            role: The requested role.
             process: An id that differs each time the peer starts.
-            name: The display name to ask for.
+            name: The requested display name.
         """
         request = Join(role, process, name, token=self._token)
         async with self._shared_channel() as pinned:
@@ -235,17 +237,17 @@ class AveragingClient:
         self.credentials = credentials
 
     async def check_join(self, role: Role, name: str) -> None:
-        """Raises the refusal that `join` would meet now. It does not use up the invite."""
+        """Raises the error that `join` would currently raise, without using up the invite."""
         request = Join(role, "dry-run", name, token=self._token, is_dry_run=True)
         async with self._shared_channel() as pinned:
             await pinned.call("Join", pinned.sign_fresh(self._key, request), self._metadata)
 
     async def follow(self, term: Term, addresses: Sequence[str]) -> None:
-        """Tells the client of a verified term. From then on it calls no host that was replaced.
+        """Records a verified term, so that the client no longer connects to replaced hosts.
 
         Args:
-            term: The term.
-            addresses: Those of its service. New ones are tried first.
+            term: The verified term, which identifies one process of one host.
+            addresses: The addresses of that term's service. New addresses are tried first.
         """
         new = [address for address in addresses if address not in self.addresses]
         self.addresses = (*new, *self.addresses)[:MAX_ADDRESSES]
@@ -256,7 +258,8 @@ class AveragingClient:
     async def connect(self, hello: Hello) -> GrpcSession:
         """Opens the peer's stream, and returns once the service has accepted the hello.
 
-        It joins again if necessary: a new term may have lost the peer's admission.
+        The client rejoins if necessary, because a restarted or new host may have no record of the
+        peer's admission.
         """
         try:
             return await self._open_session(hello)
@@ -265,7 +268,8 @@ class AveragingClient:
         return await self._open_session(hello)
 
     async def _open_session(self, hello: Hello) -> GrpcSession:
-        # The stream has its own channel, because a slow call closes the shared one.
+        # The stream uses a dedicated channel, because the shared channel is closed when a call
+        # times out.
         pinned = await self._open_channel()
         if self._pinned is not None and self._pinned.certificate != pinned.certificate:
             await self.close_channel()
@@ -280,7 +284,7 @@ class AveragingClient:
         return session
 
     async def get_blob(self, request: GetBlob, take: TakeChunk) -> None:
-        """Downloads a blob from the host, chunk by chunk. The caller sets the deadlines."""
+        """Downloads a blob from the host in chunks. The caller is responsible for timeouts."""
         frame = pb.Frame(messages=[serialization.pack(request)])
         async with self._shared_channel() as pinned:
             invoke = rpc.multicallable(pinned.channel, "GetBlob")
@@ -297,11 +301,12 @@ class AveragingClient:
     ) -> None:
         """Sends packets to the host, and returns once it has accepted them.
 
-        The host gives up after a silence, and keepalive pings notice a host that is gone.
+        There is no overall timeout. The host aborts an idle upload, and keepalive pings detect a
+        host that has disconnected.
 
         Args:
-            request: Announces the packets.
-            chunks: Their bytes. No chunk has parts of two packets.
+            request: The header that describes the packets.
+            chunks: The packet data. A chunk must not span two packets.
         """
 
         async def frames() -> AsyncIterator[bytes]:
@@ -317,11 +322,12 @@ class AveragingClient:
                 await call
 
     async def status(self, manifest: Manifest, *, with_counters: bool = True) -> RunStatus:
-        """Returns the run as the service sees it.
+        """Returns the run's status as reported by the service.
 
         Args:
-            manifest: The run's rules.
-            with_counters: Whether to include what peers report: losses, steps and addresses.
+            manifest: The run's manifest.
+            with_counters: Whether to include the losses, step counts and addresses that peers
+                report.
 
         Raises:
             IntegrityError: The log is not signed by the run's service.
@@ -337,7 +343,7 @@ class AveragingClient:
         return RunStatus(signed_log.state, merge_views(views), messages[-1])
 
     async def evaluations(self) -> list[PeerEvaluation]:
-        """Returns the losses that the trainers have reported, each one's oldest first."""
+        """Returns the losses that the trainers have reported, oldest first for each trainer."""
         messages = await self._read("ReadProgress", pb.Empty())
         return [message for message in messages if isinstance(message, PeerEvaluation)]
 
@@ -346,14 +352,15 @@ class AveragingClient:
         return _entries_in(await self._read("ReadLog", pb.LogRequest(after=after, limit=limit)))
 
     async def command(self, run_key: Keypair, kind: str, argument: str = "") -> str:
-        """Sends a command of the organiser, and returns the service's account of what it did.
+        """Sends an admin command from the organiser, and returns the service's response.
 
-        A rollback may compute for any time. Keepalive pings notice a host that is gone.
+        There is no timeout, because a rollback can take arbitrarily long. Keepalive pings detect a
+        host that has disconnected.
 
         Args:
             run_key: Signs the command.
             kind: The name of the command; see `Service.command`.
-            argument: Its argument, such as the peer to revoke.
+            argument: The command's argument, such as the peer to revoke.
         """
         async with self._shared_channel() as pinned:
             request = pinned.sign_fresh(run_key, Command(kind, argument))
@@ -361,7 +368,7 @@ class AveragingClient:
         return parse(pb.CommandReply, data).answer
 
     async def close(self) -> None:
-        """Closes the shared channel and the pipes. The owners of sessions close those."""
+        """Closes the shared channel and the pipes. Sessions must be closed separately."""
         try:
             await self.close_channel()
         finally:
@@ -382,7 +389,7 @@ class AveragingClient:
 
     @asynccontextmanager
     async def _shared_channel(self) -> AsyncIterator[PinnedChannel]:
-        """Lends the shared channel. It is opened on demand, and closed if it proves outdated."""
+        """Yields the shared channel, opening it on demand and closing it if it turns out stale."""
         async with self._connect_lock:
             if self._pinned is None:
                 self._pinned = await self._open_channel()
@@ -390,7 +397,7 @@ class AveragingClient:
         try:
             yield pinned
         except (Unreachable, Expired):
-            # A restarted service may have another certificate, and a clock may have been set.
+            # A restarted service may have a new certificate, or the clock offset may have changed.
             if self._pinned is pinned:
                 await self.close_channel()
             raise
@@ -399,7 +406,7 @@ class AveragingClient:
         pinned = await open_channel(
             self.addresses, self._trust, self._wall, self._pipes, self._proxy_pipes, self._term
         )
-        # This address is tried first next time, because a dead one costs its whole deadline.
+        # Try this address first next time, because each dead address costs a full timeout.
         others = [address for address in self.addresses if address != pinned.address]
         self.addresses = (pinned.address, *others)
         return pinned

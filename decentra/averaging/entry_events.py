@@ -1,4 +1,4 @@
-"""Reports new entries of the log to the person who runs the host."""
+"""Reports new log entries to the host's operator as events."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from decentra.runtime.system import EventSink
 
 @dataclass
 class EntryReporter:
-    """Emits an event for each entry of interest, and one for all commits of a round.
+    """Emits one event per notable log entry, combining the commits of a round into one event.
 
     Attributes:
         events: Receives the events.
@@ -24,7 +24,7 @@ class EntryReporter:
     _num_updates: int = 0  # in the current round
 
     def report(self, entry: log.Entry, num_rounds: int) -> None:
-        """Reports an entry. `num_rounds` is the run's number of rounds now."""
+        """Reports an entry. `num_rounds` is the run's current number of rounds."""
         match entry:
             case log.Commit():
                 self._report_commit(entry, num_rounds)

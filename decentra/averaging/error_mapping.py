@@ -1,7 +1,7 @@
-"""Carries decentra's exceptions across gRPC. No other module looks at a status code.
+"""Maps decentra's exceptions to and from gRPC errors. No other module inspects status codes.
 
-The server ends a failed call with the exception's message, and puts the name of its class into the
-trailing metadata. The client raises an exception of the same class.
+The server aborts a failed call with the exception's message, and puts the exception's class name in
+the trailing metadata. The client then raises an exception of the same class.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ REASON_KEY = "decentra-reason"  # `RejectedPayload.reason`
 
 @asynccontextmanager
 async def server_errors(context: Any, on_bug: Callable[[Exception], None]) -> AsyncIterator[None]:
-    """Ends a call with the exception that the block raises.
+    """Aborts the gRPC call if the `with` block raises an exception.
 
     Args:
         context: gRPC's context of the call.
-        on_bug: Receives any exception that is not decentra's. The caller learns nothing about it.
+        on_bug: Called with any exception that is not a `DecentraError`. Its details are not sent to
+            the client.
     """
     try:
         yield
@@ -37,20 +38,20 @@ async def server_errors(context: Any, on_bug: Callable[[Exception], None]) -> As
         metadata = ((ERROR_KEY, type(error).__name__), (REASON_KEY, reason))
         await context.abort(grpc.StatusCode.ABORTED, detail[:MAX_DETAIL_CHARS], metadata)
     except grpc.aio.InternalError:
-        return  # a write failed, so the caller is gone and needs no answer
+        return  # A write failed, so the client has disconnected and needs no response.
     except Exception as error:
         on_bug(error)
-        detail = "the averaging service failed on this call; its log says why"
+        detail = "the averaging service failed on this call; see the host's log for details"
         await context.abort(grpc.StatusCode.INTERNAL, detail)
 
 
 @contextmanager
 def client_errors(address: str, call: Any = None) -> Iterator[None]:
-    """Turns what gRPC raises in the block into a `DecentraError`.
+    """Converts gRPC exceptions raised in the `with` block to `DecentraError`.
 
     Args:
         address: The service's address, for the message.
-        call: The call that the block uses, if another task may close its channel.
+        call: The call used in the block. Pass it if another task may close its channel.
     """
     try:
         yield
@@ -73,7 +74,7 @@ def client_errors(address: str, call: Any = None) -> Iterator[None]:
 
 
 async def error_of_finished_call(call: Any, address: str) -> DecentraError:
-    """Waits for the status of a streaming call, and returns why the call ended."""
+    """Waits for the status of a streaming call, and returns an error explaining why it ended."""
     code = await call.code()
     if code == grpc.StatusCode.OK:
         return Unreachable(
@@ -83,7 +84,7 @@ async def error_of_finished_call(call: Any, address: str) -> DecentraError:
 
 
 def error_of(code: Any, details: str | None, metadata: Any, address: str) -> DecentraError:
-    """Returns the exception for a failed call: the service's own, or one about the connection.
+    """Returns the service's exception for a failed call, or a connection error.
 
     Args:
         code: gRPC's status code.
@@ -99,7 +100,7 @@ def error_of(code: Any, details: str | None, metadata: Any, address: str) -> Dec
         reason = fields.get(REASON_KEY, "malformed")
         return RejectedPayload(reason, detail, peer=f"this machine, judged by {address}")
     if isinstance(error_class, type) and issubclass(error_class, DecentraError):
-        error = error_class.__new__(error_class)  # some constructors need more than a message
+        error = error_class.__new__(error_class)  # Bypasses constructors that take extra arguments.
         error.args = (f"the averaging service at {address}: {detail}",)
         return error
     if code == grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in detail:

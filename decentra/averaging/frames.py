@@ -1,6 +1,7 @@
-"""Packs and parses the frames between peers and the averaging service. No I/O, no clock.
+"""Serialises and parses the frames exchanged between peers and the averaging service.
 
-A frame carries messages as canonical JSON, and log entries that each follow their signature.
+A frame contains messages in canonical JSON, and log entries that are each prefixed with their
+signature. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ SERVICE_MESSAGES_BY_TAG = serialization.classes_by_tag(
 def pack_frames(
     messages: Iterable[Any], max_bytes: int = limits.MAX_MESSAGE_BYTES // 2
 ) -> Iterator[bytes]:
-    """Packs messages into as few serialised frames as possible, and at least one.
+    """Packs messages into as few serialised frames as possible. Always yields at least one.
 
     Args:
         messages: Tagged messages. The entries of a `SignedEntries` may span several frames.
@@ -76,7 +77,7 @@ def parse_peer_frame(data: bytes, peer: PeerId) -> list[Any]:
 
 
 def parse_service_frame(data: bytes) -> list[Any]:
-    """Returns the messages in a frame from the service, after its log entries if it has any.
+    """Returns the log entries (if any) in a frame from the service, followed by its messages.
 
     Raises:
         RejectedPayload: The frame is too large or malformed.

@@ -1,4 +1,4 @@
-"""The messages that wait to be sent to one peer."""
+"""The averaging service's queue of outgoing messages for one peer."""
 
 from __future__ import annotations
 
@@ -11,25 +11,28 @@ from decentra.protocol.coordination.views import merge_views, split_view
 from decentra.protocol.messages import Plan, Rejected, SwarmView
 from decentra.protocol.shards import ShardGrant
 
-MAX_WAITING_BYTES = 2 * log.MAX_ENTRY_BYTES  # of entries, beside those that the peer had missed
-MAX_WAITING_VIEWS = 64  # more are merged into one
-MAX_QUEUED_FRAMES = 4  # the peer's places in the service's queue
+# Limit on queued log entries, excluding those the peer missed before it connected.
+MAX_WAITING_BYTES = 2 * log.MAX_ENTRY_BYTES
+MAX_WAITING_VIEWS = 64  # Beyond this limit, the views are merged into one.
+MAX_QUEUED_FRAMES = 4  # Slots per peer in the service's job queue.
 
 StateMessage = Rejected | SwarmView | Plan | ShardGrant
 ServiceMessage = log.SignedEntries | StateMessage
 
 
 class Mailbox:
-    """Holds what a peer has yet to get, in bounded memory however slowly the peer reads.
+    """Buffers the messages for one peer, using bounded memory however slowly the peer reads.
 
-    The peer gets every entry, in order. Of all other messages, it gets the newest state.
+    Every log entry is delivered in order. For other message types, only the latest state is
+    delivered.
 
     Attributes:
         peer: The receiver.
-        process: The process of the peer that opened the stream.
-        is_closed: The stream ends once the waiting messages are sent.
-        reason: Why the service ended the stream; empty if the peer may simply connect again.
-        places: One is taken for each frame of the peer that waits for the service.
+        process: The id of the peer process that opened the stream.
+        is_closed: Whether the stream will close once the queued messages have been sent.
+        reason: The reason why the service closed the stream. Empty if the peer may reconnect.
+        places: A semaphore that limits how many of the peer's frames can be in the service's job
+            queue.
     """
 
     def __init__(self, peer: PeerId, process: str, missed: Sequence[bytes] = ()) -> None:
@@ -49,7 +52,7 @@ class Mailbox:
     def put_entries(self, *entries: bytes) -> None:
         """Adds signed entries.
 
-        If too many are waiting, the mailbox closes. The peer catches up when it connects again.
+        If too many entries are queued, the mailbox closes. The peer catches up when it reconnects.
         """
         if self.is_closed:
             return
@@ -57,7 +60,7 @@ class Mailbox:
         self._num_waiting_bytes += sum(map(len, entries))
         if self._num_waiting_bytes > MAX_WAITING_BYTES:
             self._entries = []
-            self._views = []  # they are ahead of the peer's log now
+            self._views = []  # These views depend on the dropped entries.
             self.close("")
         self._wake.set()
 
@@ -79,11 +82,11 @@ class Mailbox:
         self._wake.set()
 
     async def get(self) -> list[ServiceMessage]:
-        """Waits for messages, and takes all of them.
+        """Waits for messages, then removes and returns all of them.
 
         Returns:
-            The entries, the rejections, the views, the plan and the shards, in this order. The
-            list is empty if the mailbox is closed and nothing is left.
+            The log entries, rejections, views, plan and shard grant, in that order. The list is
+            empty if the mailbox is closed and drained.
         """
         await self._wake.wait()
         messages: list[ServiceMessage] = []
@@ -108,7 +111,7 @@ class Mailbox:
         return messages
 
     def close(self, reason: str) -> None:
-        """Ends the stream once the waiting messages are taken. The first reason stands."""
+        """Closes the stream once the queue is drained. Only the first `reason` is kept."""
         if not self.is_closed:
             self.is_closed = True
             self.reason = reason

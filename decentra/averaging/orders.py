@@ -1,6 +1,7 @@
-"""Carries out the organiser's orders: parses their arguments, and words the answers.
+"""Executes the organiser's admin commands: parses their arguments and formats the responses.
 
-The server has verified the organiser's signature before an order arrives here.
+The code calls an admin command an "order". The server verifies the organiser's signature before a
+command reaches this module.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ REVOCATION_REASON = "the organiser revoked it"
 
 @dataclass(frozen=True)
 class OrderHandler:
-    """Turns orders into entries of the log.
+    """Converts admin commands into log entries.
 
     Attributes:
-        state: The state of the run, which is only read.
-        submit: Gives an order to the coordinator, and returns once its entries are on disk.
+        state: The state of the run. This class does not modify it directly.
+        submit: Submits a command to the coordinator, and returns once its log entries are on disk.
         rollbacks: Finds the weights for a rollback.
-        trust: Verifies the organiser's signature of a stage.
+        trust: Verifies the organiser's signature on a stage.
     """
 
     state: RunState
@@ -42,7 +43,7 @@ class OrderHandler:
     trust: TrustChain
 
     async def carry_out(self, kind: str, argument: str) -> str:
-        """Carries out an order. See `Service.command`."""
+        """Executes an admin command. See `Service.command`."""
         match kind:
             case "stop":
                 return await self._stop(argument)
@@ -71,7 +72,7 @@ class OrderHandler:
                 if invited is not None and self.state.member_named(invited.name) is None:
                     return await self._revoke_invite(invited.invite)
                 return await self._revoke_peer(self._find_peer(subject))
-        raise Refused(f"this version knows no command {kind!r}")
+        raise Refused(f"this version has no command {kind!r}")
 
     async def _stop(self, argument: str) -> str:
         if self.state.is_over:
@@ -95,18 +96,18 @@ class OrderHandler:
         self._check_not_ending()
         if state.manifest.has_stages and state.progress == 1:
             raise Refused(
-                "the run has used its budget. To add some, and to keep this model for "
-                f"'decentra pull --round {state.num_rounds}': "
-                f"decentra stage RUN_DIR --extend --rounds {max(1, state.num_rounds)}"
+                "the run has used its budget. To extend it, and keep this model for "
+                f"'decentra pull --round {state.num_rounds}': decentra stage RUN_DIR --extend "
+                f"--rounds {max(1, state.num_rounds)}"
             )
         point = state.counts
         await self.submit(log.Resumed(point))
         if state.manifest.is_sync:
             return self._describe_next_rounds()
-        return f"the run goes on after round {point.num_rounds}; peers join with the same invite"
+        return f"the run continues after round {point.num_rounds}; peers join with the same invite"
 
     async def _start_stage(self, argument: str) -> str:
-        """The argument is the result of `encode_stage_order`."""
+        """Starts a new stage. `argument` is the output of `encode_stage_order`."""
         state = self.state
         staged = _decode_stage_order(argument)
         if not is_signed_stage(self.trust, staged):
@@ -131,7 +132,7 @@ class OrderHandler:
         return f"{answer}. 'decentra pull --round {number}' gets the weights from before it"
 
     async def _excuse(self, argument: str) -> str:
-        """The argument has names between "/". Without any, all absent peers are excused."""
+        """Excuses the peers in a "/"-separated list of names, or all absent peers by default."""
         self._check_not_over()
         if argument and not self.state.manifest.is_sync:
             raise Refused("this command is only for sync runs, and this run is async")
@@ -140,17 +141,17 @@ class OrderHandler:
         await self.submit(RosterOrder(excused=excused, excuses_absent=not excused))
         listed = [each.name for each in self.state.participants.values() if each.is_excused]
         if was_waiting and self.state.may_merge:
-            listed.append("the peers that have not come")
+            listed.append("the peers that have not joined yet")
         if not listed:
-            return "the run waits for no absent peer; to skip a slow one, give its name"
+            return "the run is not waiting for an absent peer; to skip a slow peer, give its name"
         if self.state.is_stopping:
-            return f"the run ends without the last scores of {', '.join(listed):.500}"
+            return f"the run ends without the last evaluations of {', '.join(listed):.500}"
         if self.state.manifest.is_sync and not roster.expected(self.state):
             return (
-                f"all are excused now ({', '.join(listed):.500}), so no round closes until one of "
-                "them starts 'decentra join' again, or a new peer joins"
+                f"all peers are excused ({', '.join(listed):.500}), so no round closes until one "
+                "of them starts 'decentra join' again, or a new peer joins"
             )
-        return f"rounds go on without {', '.join(listed)}, until they connect again"
+        return f"rounds continue without {', '.join(listed)}, until they connect again"
 
     async def _allow(self, name: str) -> str:
         trainer = self._find_trainer(name)
@@ -158,7 +159,10 @@ class OrderHandler:
         return f"the deltas of {trainer} are exempt from relative clipping from now on"
 
     def _find_trainer(self, name: str) -> str:
-        """Returns the name as the log spells it. In a sync run, the trainer may be yet to come."""
+        """Returns a trainer's name as it is spelled in the log, or raises `Refused` if unknown.
+
+        In a synchronous run, this includes invited trainers that have not joined yet.
+        """
         state = self.state
         trainers = [member.name for member in state.members.values() if member.role is Role.TRAINER]
         if state.manifest.is_sync:
@@ -177,7 +181,8 @@ class OrderHandler:
         else:
             self._check_not_over()
         rollback = await self.rollbacks.prepare(order)
-        # Only now, so that a refused order leaves a finished run as it is.
+        # Resume only after the rollback is prepared, so that a rejected command leaves a finished
+        # run unchanged.
         if state.manifest.is_sync:
             await self._resume()
         self._check_not_over()  # an async run may have ended meanwhile
@@ -191,16 +196,19 @@ class OrderHandler:
             return f"{answer}; {self._describe_next_rounds()}"
         if state.manifest.has_stages:
             return (
-                f"{answer}; the plan and the budget do not go back. Stage "
+                f"{answer}; the plan and the budget are not rolled back. Stage "
                 f"{state.stage.spec.number} still applies: {state.stage.describe()}"
             )
-        return f"{answer}; the budget does not go back. 'decentra resume' adds it again at its end"
+        return (
+            f"{answer}; the budget is not rolled back. Once it is used up, 'decentra resume' adds "
+            "the same budget again"
+        )
 
     def _describe_next_rounds(self) -> str:
         state = self.state
         text = (
-            f"the run goes on after round {state.num_rounds}, up to round {state.last_round}. "
-            "It waits for its peers; those that have left join with the same invite"
+            f"the run continues after round {state.num_rounds}, up to round {state.last_round}. "
+            "It waits for its peers, and any that have left can rejoin with the same invite"
         )
         excused = [each for each in state.participants.values() if each.is_excused]
         names = [each.name for each in excused if not roster.is_dismissed(state, each)]
@@ -219,8 +227,9 @@ class OrderHandler:
         invite = member.rights.invite
         if invite and invite not in self.state.revoked:
             answer += (
-                ". It came with an invite for many, whose holders can still read, and join until "
-                f"it is closed; revoking invite:{invite} ends that, and all peers that came with it"
+                ". It joined with a multi-use invite. Anyone who has that invite can still read "
+                f"the run, and can join until the invite is closed; revoking invite:{invite} "
+                "prevents this and revokes all peers that joined with it"
             )
         return answer
 
@@ -228,13 +237,13 @@ class OrderHandler:
         await self.submit(log.Revocation(_invite_id(invite), REVOCATION_REASON))
         answer = f"revoked the invite {invite}"
         names = self._names_with(invite)
-        return f"{answer}, and the peers that came with it: {names}" if names else answer
+        return f"{answer}, and the peers that joined with it: {names}" if names else answer
 
     async def _close_invite(self, invite: str) -> str:
         await self.submit(log.InviteClosed(_invite_id(invite)))
         answer = f"the invite {invite} admits no more peers"
         names = self._names_with(invite)
-        return f"{answer}; those that came with it stay: {names}" if names else answer
+        return f"{answer}; peers that joined with it stay: {names}" if names else answer
 
     def _names_with(self, invite: str) -> str:
         members = self.state.members.values()
@@ -242,7 +251,8 @@ class OrderHandler:
 
     def _find_peer(self, subject: Subject) -> PeerId:
         if subject.kind is SubjectKind.ID and is_peer_id(subject.value):
-            return PeerId(subject.value)  # it may be an observer, of which there is no record
+            # The peer may be an observer, and observers are not recorded.
+            return PeerId(subject.value)
         names = {member.peer: member.name for member in self.state.members.values()}
         try:
             peer = subject.find(names)
@@ -258,8 +268,8 @@ class OrderHandler:
     def _check_not_ending(self) -> None:
         if self.state.is_stopping and not self.state.is_over:
             raise Refused(
-                "the run is still ending; try again once 'decentra status' says that it is "
-                "finished, for which its host has to run"
+                "the run is still ending; keep its host running, and try again once "
+                "'decentra status' shows that it is finished"
             )
 
     def _check_not_over(self) -> None:
@@ -270,7 +280,10 @@ class OrderHandler:
 
 
 def encode_stage_order(staged: log.Staged) -> str:
-    """Returns the argument of the order "stage". Base64 fits a longer plan than JSON's hex."""
+    """Returns the argument of the "stage" command.
+
+    It uses Base64, which fits a larger plan into the size limit than the hex encoding used in JSON.
+    """
     return base64.b64encode(staged.signature + staged.plan).decode()
 
 

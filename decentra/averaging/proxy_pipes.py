@@ -1,9 +1,9 @@
-"""Carries connections to the averaging service through an HTTP proxy.
+"""Tunnels connections to the averaging service through an HTTP proxy.
 
     gRPC client -> Unix socket -> the proxy's tunnel -> the service
 
-gRPC's own support for proxies stays off. It never tries the direct way, and it cannot fetch the
-certificate that is to be pinned.
+gRPC's built-in proxy support is disabled, because it never tries a direct connection and cannot
+fetch the certificate that the client needs to pin.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from decentra.runtime.transport.unix_sockets import UnixForwarder
 def proxied_addresses(addresses: Sequence[str]) -> list[str]:
     """Returns the service addresses that HTTPS_PROXY and NO_PROXY assign to the proxy.
 
-    Relayed ones come first. They fail at once, and their error best explains a general failure.
+    Relayed addresses are listed first. They fail immediately, and their error is the most useful
+    one to report if all addresses fail.
     """
     if not has_proxy():
         return []
@@ -31,28 +32,28 @@ def proxied_addresses(addresses: Sequence[str]) -> list[str]:
 
 
 async def check_tunnel(address: str) -> None:
-    """Raises `Unreachable`, with the proxy's answer, unless it opens a tunnel to the address."""
+    """Raises `Unreachable` with the proxy's response if it cannot open a tunnel to the address."""
     _, writer = await _open_tunnel(address)
     writer.transport.abort()
 
 
 class ProxyPipes:
-    """A client's ends of the tunnels. It implements `channel.Pipes`."""
+    """The client side of the proxy tunnels. Implements `channel.Pipes`."""
 
     def __init__(self) -> None:
         self._forwarder = UnixForwarder(_open_tunnel)
 
     async def socket_to(self, address: str) -> Path:
-        """Returns a Unix socket that leads to a `host:port`.
+        """Returns the path of a Unix socket that forwards to `host:port` through the proxy.
 
         Raises:
-            Unreachable: The proxy does not answer, or declines.
+            Unreachable: The proxy does not respond, or refuses the connection.
         """
         await check_tunnel(address)
         return await self._forwarder.socket_to(address)
 
     async def close(self) -> None:
-        """Ends all tunnels."""
+        """Closes all tunnels."""
         await self._forwarder.close()
 
 
@@ -60,7 +61,7 @@ async def _open_tunnel(address: str) -> StreamPair:
     proxy = HttpProxy.from_environment()
     if is_relayed(address):
         raise Unreachable(
-            f"{proxy} cannot be used for a relay; if it is your only way out, "
-            "ask the organiser to host with an open port or a TCP tunnel"
+            f"{proxy} cannot be used for a relay; if you can only connect through it, ask the "
+            "organiser to host with an open port or a TCP tunnel"
         )
     return await proxy.open_tunnel(address, timing.DIAL_S)

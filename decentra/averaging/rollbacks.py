@@ -1,4 +1,4 @@
-"""Finds the stored weights for the organiser's rollback, and has the host compute them."""
+"""Prepares a rollback by finding the target round's files and reconstructing its weights."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from decentra.storage.kept_rounds import KeptRounds
 
 @dataclass(frozen=True)
 class RollbackOrder:
-    """The argument of the order "rollback", as JSON.
+    """The argument of the "rollback" admin command, which is sent as JSON.
 
     Attributes:
-        round: The round to go back to.
+        round: The round to roll back to.
         weights: The `RestorePoint.weights` that the organiser expects, if any.
         lr_factor: See `log.Rollback`.
     """
@@ -36,26 +36,29 @@ class RollbackOrder:
 
 
 class HostPeer(LocalPeer, Protocol):
-    """The storage peer beside the service."""
+    """The interface of the storage peer that runs in the host process."""
 
     def stored_rounds(self) -> dict[RestorePoint, RoundIndex] | None:
-        """Returns its recent rounds and checkpoints with their files, or None while it loads."""
+        """Returns the files of recent rounds and checkpoints, or None while the peer is loading."""
         ...
 
     def checkpoints(self) -> tuple[RoundCheckpoint, ...]:
-        """Returns its checkpoints of whole rounds, oldest first."""
+        """Returns the checkpoints of complete rounds, oldest first."""
         ...
 
     async def restore(self, index: RoundIndex) -> None:
-        """Computes and stores some weights. Raises `IntegrityError` or `OSError`."""
+        """Reconstructs and stores the weights that `index` describes.
+
+        Raises `IntegrityError` or `OSError` on failure.
+        """
         ...
 
 
 @dataclass(frozen=True)
 class Rollbacks:
-    """Knows all earlier weights on the host's disk.
+    """Lists and restores the earlier weights that are available on the host's disk.
 
-    Its methods raise `Unreachable` while the host's peer is still starting.
+    Its methods raise `Unreachable` while the host's storage peer is still starting.
     """
 
     state: RunState
@@ -63,25 +66,26 @@ class Rollbacks:
     host_peer: asyncio.Future[HostPeer]
 
     def restore_points(self) -> list[RestorePoint]:
-        """Returns the rounds before the newest one that the host can compute, oldest first."""
+        """Returns the earlier rounds that the host can reconstruct, oldest first."""
         historic = map(self.kept.history.point_of, range(self.kept.first_missing_round()))
-        # The peer's files come last and so win, because they are the shorter way.
+        # The storage peer's files are listed last so that they take precedence, because they are
+        # faster to restore from.
         valid = filter(self.state.has_round, (*historic, *self._stored_rounds()))
         by_round = {point.round: point for point in valid}
         by_round.pop(self.state.num_rounds, None)
         return sorted(by_round.values())
 
     async def prepare(self, order: RollbackOrder) -> log.Rollback:
-        """Returns the entry of a rollback, once its weights are on disk.
+        """Writes the target weights to disk, and returns the log entry for the rollback.
 
         Raises:
-            Refused: The host cannot compute such weights.
+            Refused: The host cannot reconstruct the requested weights.
         """
         point = next((each for each in self.restore_points() if each.round == order.round), None)
         if point is None or order.weights not in (None, point.weights):
             raise Refused(
-                "the host does not have the weights of that time, so nothing has changed. While "
-                "peers train, it replaces its older checkpoints; give the command again"
+                "the host does not have the weights of that round, so nothing has changed. It "
+                "replaces older checkpoints while peers train; run the command again"
             )
         index = self._stored_rounds().get(point) or self.kept.history.index_of(point.round)
         try:
@@ -92,7 +96,7 @@ class Rollbacks:
                 f"the host cannot restore those weights ({error}), so nothing has changed"
             ) from None
         if not self.state.has_round(point):
-            raise Refused(f"another rollback has taken round {point.round} back meanwhile")
+            raise Refused(f"another rollback has discarded round {point.round} in the meantime")
         reason = f"the organiser went back to round {point.round}"
         if order.lr_factor is not None:
             reason += f", with {order.lr_factor:g} times the run's learning rate"
@@ -107,5 +111,7 @@ class Rollbacks:
     def _stored_rounds(self) -> dict[RestorePoint, RoundIndex]:
         stored = self.host_peer.result().stored_rounds() if self.host_peer.done() else None
         if stored is None:
-            raise HostBusy("the host has just started and still loads its weights; try again later")
+            raise HostBusy(
+                "the host has just started and is still loading its weights; try again later"
+            )
         return stored

@@ -1,7 +1,7 @@
-"""The methods, options and metadata that the gRPC client and server share. No state.
+"""Method definitions, options and metadata keys shared by the gRPC client and server.
 
-Calls carry raw bytes, which `transport.protobuf` parses. So untrusted bytes are checked in one
-place, and signatures cover exactly what was sent.
+Calls carry raw bytes, which `transport.protobuf` parses. This way, untrusted input is validated in
+one place, and signatures cover exactly the bytes that were sent.
 """
 
 from __future__ import annotations
@@ -30,24 +30,26 @@ PROTOCOL_KEY = "decentra-protocol"
 CREDENTIALS_KEY = "decentra-credentials-bin"
 TOKEN_KEY = "decentra-token-bin"
 OWNERSHIP_KEY = "decentra-ownership-bin"
-# The server sends this key once a peer may write its hello. A peer that was refused during a
-# write would only see a broken stream, and not the reason.
+# The server sends this key when the peer may write its hello. If the peer were refused in the
+# middle of a write, it would see only a broken stream and not the reason.
 OPEN_KEY = "decentra-open"
 
 KEEPALIVE_MS = 30_000
-KEEPALIVE_TIMEOUT_MS = 20_000  # a saturated home uplink can hold a ping back for seconds
+KEEPALIVE_TIMEOUT_MS = 20_000  # A saturated home uplink can delay a ping by several seconds.
 MAX_STREAMS_PER_CONNECTION = 64
-# A caller may have this much under way: 440 Mbit/s at a round trip of 300 ms. It is `calls` that
-# bounds the bytes which have arrived and are not read yet.
+# Maximum bytes in flight per caller, enough for 440 Mbit/s at a round-trip time of 300 ms. The
+# `calls` module separately limits bytes that have been received but not yet read.
 WINDOW_BYTES = 16 << 20
-MAX_STRANGERS = 256  # connections that have not shown credentials yet
-# gRPC cancels new calls, also those of peers, once this many wait for a handler. There is room for
-# all calls of the strangers, and of as many strangers that have left.
+MAX_STRANGERS = 256  # Maximum number of unauthenticated connections.
+# Once this many calls are waiting for a handler, gRPC cancels new ones, including calls from peers.
+# The limit covers all calls from the maximum number of unauthenticated connections, plus the same
+# number from connections that have closed.
 MAX_PENDING_CALLS = 2 * MAX_STRANGERS * MAX_STREAMS_PER_CONNECTION
 
 # Both sides limit the size of messages and metadata, and detect dead connections.
 _COMMON_OPTIONS = [
-    # The sender's limit is higher, so that the receiver refuses a message and names the reason.
+    # The send limit is higher, so that it is the receiver that rejects an oversized message and
+    # reports the reason.
     ("grpc.max_send_message_length", 2 * limits.MAX_SERVICE_MESSAGE_BYTES),
     ("grpc.max_metadata_size", limits.MAX_METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", limits.MAX_METADATA_BYTES),
@@ -70,8 +72,8 @@ SERVER_OPTIONS = [
     ("grpc.server.max_pending_requests", MAX_PENDING_CALLS),
     ("grpc.server.max_pending_requests_hard_limit", MAX_PENDING_CALLS),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
-    # A busy client's pings bunch up, those that measure bandwidth among them; the default ends its
-    # connection ("too_many_pings").
+    # A busy client's pings, including bandwidth probes, arrive in bursts. The default setting would
+    # close its connection with "too_many_pings".
     ("grpc.http2.max_ping_strikes", 0),
 ]
 CLIENT_OPTIONS = [
@@ -80,24 +82,25 @@ CLIENT_OPTIONS = [
     ("grpc.default_authority", TLS_NAME),
     ("grpc.enable_http_proxy", 0),  # see `proxy_pipes`
     ("grpc.enable_retries", 0),
-    # A new channel starts without the backoff of an old one.
+    # Prevents a new channel from inheriting the reconnect backoff of an old one.
     ("grpc.use_local_subchannel_pool", 1),
 ]
 
 
 def multicallable(channel: grpc.aio.Channel, name: str) -> Any:
-    """Returns the channel's callable for a method of the proto file, over raw bytes."""
+    """Returns the channel's callable for a gRPC method, which sends and receives raw bytes."""
     return getattr(channel, METHOD_KINDS[name])(f"/{SERVICE.full_name}/{name}")
 
 
 class Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """The server's handlers, over raw bytes.
+    """Routes gRPC calls to handlers that operate on raw bytes.
 
-    To gRPC every method takes a stream, which looks the same on the wire. So a handler starts with
-    the call's metadata and reads the request itself; gRPC would wait for it without a deadline.
+    Every method is registered as client-streaming, which is identical on the wire. A handler
+    therefore starts as soon as the call's metadata arrives, and reads the request itself. Otherwise
+    gRPC would wait for the request without a timeout.
 
     Args:
-        handlers: One for each method of the proto file, by its name.
+        handlers: A handler for each method in the proto file, keyed by method name.
         unknown: Handles calls of any other method.
     """
 
@@ -117,11 +120,11 @@ class Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
 
 
 def with_signer(statement: bytes, signer: bytes) -> bytes:
-    """Returns a signed statement with another public key in it.
+    """Returns a signed statement with its signer's public key replaced by `signer`.
 
-    The service leaves the run's public key out of what it shows to strangers, because the key that
-    encrypts the peers' DHT records follows from it (`gossip.records`). The client puts it back from
-    its invite.
+    The service omits the run's public key from responses to unauthenticated clients, because the
+    key that encrypts the peers' DHT records is derived from it (see `gossip.records`). The client
+    restores the public key from its invite.
 
     Raises:
         RejectedPayload: The bytes are not a signed statement.

@@ -66,8 +66,10 @@ from decentra.runtime.transport.protobuf import dump, parse
 from decentra.runtime.transport.turn_queue import TurnQueue
 
 MAX_LOGGED_ANSWER_CHARS = 1000
-MAX_MALFORMED_FRAMES = 20  # in one stream, before it is ended
-MAX_UPLOADS = 4  # per peer: packets and log, on its present connection and on a broken one
+MAX_MALFORMED_FRAMES = 20  # Per stream. The stream is closed when it reaches this limit.
+# Per peer: one packet upload and one log upload, each on the current connection and on a broken
+# one.
+MAX_UPLOADS = 4
 # A page of the log ends at either limit.
 ENTRIES_PER_PAGE = 256
 PAGE_BYTES = 512 << 10
@@ -84,7 +86,7 @@ class ServiceIdentity:
     Attributes:
         chain: Verifies the run's statements.
         signed_manifest: The manifest, signed by the run key.
-        signed_certificate: The run key's statement that names the two keys below.
+        signed_certificate: The statement, signed by the run key, that certifies the two keys below.
         service_key: Signs admissions and the log.
         tls: The key and the certificate for TLS.
     """
@@ -96,7 +98,7 @@ class ServiceIdentity:
     tls: ServerTls
 
     def check(self) -> None:
-        """Raises `ConfigError` unless the certificate is valid and names these keys."""
+        """Raises `ConfigError` unless the certificate is valid and matches these keys."""
         try:
             certificate = self.chain.check_certificate(self.signed_certificate)
         except Refused as error:
@@ -106,7 +108,7 @@ class ServiceIdentity:
         if not (names_service_key and names_tls_key):
             raise ConfigError(
                 "the service's certificate is for other keys; "
-                "start the host on the machine that has run.key, which makes a new one"
+                "start the host on the machine that has run.key, which creates a new certificate"
             )
 
 
@@ -114,11 +116,11 @@ class Evaluations(Protocol):
     """The losses that the trainers have reported."""
 
     def read(self) -> Sequence[PeerEvaluation]:
-        """Returns all of them, each trainer's oldest first."""
+        """Returns all evaluations, oldest first for each trainer."""
         ...
 
     def newest(self) -> tuple[PeerEvaluation, ...]:
-        """Returns each trainer's newest."""
+        """Returns each trainer's most recent evaluation."""
         ...
 
 
@@ -127,8 +129,8 @@ class AveragingServer:
 
     Args:
         identity: The service's keys and certificate.
-        service: Makes the decisions and writes the log.
-        evaluations: Are shown to readers.
+        service: The service that processes the calls and writes the log.
+        evaluations: The reported losses, which are served to clients that read the run.
     """
 
     def __init__(
@@ -145,7 +147,7 @@ class AveragingServer:
         self._handler_tasks: WeakSet[Any] = WeakSet()
 
     async def start(self, listen: str) -> int:
-        """Starts to listen on `host:port`, and returns the port. Port 0 takes any free one.
+        """Starts listening on `host:port`, and returns the port. Port 0 selects a free port.
 
         Raises:
             PortTaken: The port is in use, or the address is not this machine's.
@@ -159,7 +161,8 @@ class AveragingServer:
             raise PortTaken(f"cannot listen on {listen}: {reason}; see --service-port") from None
         port: int = listening.getsockname()[1]
 
-        # No limit on all calls together: a stranger that reached it would lock the organiser out.
+        # There is no global limit on concurrent calls, because an unauthenticated client could
+        # exhaust it and lock the organiser out.
         self._grpc_server = grpc.aio.server(options=rpc.SERVER_OPTIONS)
         self._grpc_server.add_generic_rpc_handlers((self._handlers(),))
         tls = self.identity.tls
@@ -183,11 +186,11 @@ class AveragingServer:
         return port
 
     def accept(self, caller: socket.socket, address: str) -> None:
-        """Takes over a connection that did not come to the port; see `Listener.accept`."""
+        """Accepts a connection that did not arrive on the listening port. See `Listener.accept`."""
         self._listener.accept(caller, address)
 
     async def close(self) -> None:
-        """Stops listening and ends every stream. Peers reconnect when a service listens again."""
+        """Stops listening and closes all streams. Peers reconnect when the service is back."""
         self._listener.stop_accepting()
         await self._grpc_server.stop(timing.TICK_S)
         await self._listener.close()
@@ -218,7 +221,10 @@ class AveragingServer:
         return self._streaming(answer, if_gone=b"")
 
     def _reading(self, handler: ReadingHandler) -> Any:
-        """An answer about the run is in memory only during a turn of its reader."""
+        """Wraps a handler that streams information about the run to a reader.
+
+        Readers are served through a `TurnQueue`, so a response is in memory only during its turn.
+        """
 
         async def answer(call: Call) -> None:
             self._access.check_reader(call.metadata)
@@ -286,10 +292,11 @@ class AveragingServer:
         return pb.JoinReply(admission=signed)
 
     def _applicant(self, peer: PeerId, join: Join, credentials: bytes) -> Applicant:
-        """Verifies what a peer shows.
+        """Verifies a joining peer's credentials or invite token, and returns its `Applicant`.
 
-        A member needs no valid invite, and neither does a peer that this service has admitted in
-        entries that it has lost. A replaced host's admissions give no rights.
+        An existing member does not need a valid invite. Neither does a peer that this service
+        admitted in log entries that have since been lost. Admissions issued by a replaced host
+        grant no rights.
         """
         applicant = Applicant(peer, join.role, join.process, join.name)
         if peer in self.service.coordinator.state.members:
@@ -354,9 +361,12 @@ class AveragingServer:
 
     @contextmanager
     def _counting_upload(self, peer: PeerId) -> Iterator[None]:
-        """Each upload that waits for its turn may have a window of unread bytes."""
+        """Counts an upload towards the peer's `MAX_UPLOADS`, raising `HostBusy` at the limit.
+
+        The limit is needed because each queued upload can buffer a full flow-control window.
+        """
         if self._uploads[peer] >= MAX_UPLOADS:
-            raise HostBusy(f"this peer has {MAX_UPLOADS} uploads under way; try again")
+            raise HostBusy(f"this peer has {MAX_UPLOADS} uploads in progress; try again")
         self._uploads[peer] += 1
         try:
             yield
@@ -370,7 +380,7 @@ class AveragingServer:
             await self._take_log(call, party, request)
             return
         if not self.service.host_peer.done():
-            raise HostBusy("the host has just started, and still loads its weights")
+            raise HostBusy("the host has just started and is still loading its weights")
         host_peer = self.service.host_peer.result()
         await host_peer.answer(party, request, read, partial(_send_chunk, call))
 
@@ -447,13 +457,16 @@ class AveragingServer:
         if hello.peer != admission.peer or hello.role != admission.role:
             raise Refused(
                 f"{admission.peer} was admitted as {admission.role.noun}, "
-                f"but its hello names {hello.peer[:64]} as {hello.role.noun}"
+                f"but its hello identifies {hello.peer[:64]} as {hello.role.noun}"
             )
         self._access.admit(call, admission.party)
         return hello
 
     async def _receive_frames(self, mailbox: Mailbox, call: Call) -> None:
-        """While the service has not taken a peer's frames, gRPC's flow control holds it back."""
+        """Reads a peer's frames and passes their messages to the service.
+
+        While the peer's queue slots are full, no frames are read and gRPC applies backpressure.
+        """
         num_malformed = 0
         while (frame := await call.read()) is not None:
             try:
@@ -472,7 +485,7 @@ class AveragingServer:
 
 
 class _FrameCache:
-    """Keeps the frames that were packed last, because most peers get the same messages."""
+    """Caches the most recently packed frames, because most peers receive the same messages."""
 
     def __init__(self) -> None:
         self._messages: list[Any] = []
@@ -481,7 +494,7 @@ class _FrameCache:
     def frames_of(self, messages: list[Any]) -> Iterable[bytes]:
         batches = [each.entries for each in messages if isinstance(each, log.SignedEntries)]
         if sum(len(signed) for batch in batches for signed in batch) > limits.MAX_FRAME_BYTES:
-            return pack_frames(messages)  # one at a time, since the peer may never read them
+            return pack_frames(messages)  # Pack lazily, since the peer may never read them.
         if messages != self._messages:
             self._frames = list(pack_frames(messages))
             self._messages = messages
@@ -492,36 +505,42 @@ async def _read_request(call: Call, timeout_s: float = timing.CALL_S) -> bytes:
     """Returns the next message of a call.
 
     Raises:
-        Unreachable: It did not arrive in time, or the call ended without one.
+        Unreachable: The message did not arrive in time, or the call ended without a message.
     """
     try:
         data = await call.read(timeout_s)
     except TimeoutError:
-        raise Unreachable(f"expected a request within {timeout_s:.0f} s, none came") from None
+        raise Unreachable(f"expected a request within {timeout_s:.0f} s, but got none") from None
     if data is None:
         raise Unreachable("expected a request, but the call ended without one")
     return data
 
 
 async def _read_only_request(call: Call) -> bytes:
-    """Like `_read_request`, for a call with one message. Further ones would stay in memory."""
+    """Reads the single request of a call, and raises `Unreachable` unless the input ends there.
+
+    Any further messages would remain buffered in memory.
+    """
     request = await _read_request(call)
     call.hold(len(request))
     with suppress(TimeoutError):
         if await call.read(timing.CALL_S) is None:
             return request
-    raise Unreachable("expected one request, but the call went on")
+    raise Unreachable("expected one request, but the request stream did not end")
 
 
 def _parse_request(data: bytes, admission: Admission, requests: dict[str, type[Any]]) -> Any:
-    """Only a reducer's request is large, since it lists the deltas of each update."""
+    """Parses a transfer request, with a higher size limit for trusted peers.
+
+    Only a reducer sends large requests, because it lists the deltas in each update.
+    """
     max_bytes = limits.MAX_MESSAGE_BYTES if admission.rights.is_trusted else limits.MAX_FRAME_BYTES
     frame = parse(pb.Frame, data, max_bytes=max_bytes)
     return serialization.unpack(b"".join(frame.messages), requests)
 
 
 async def _read_packet(call: Call, num_bytes: int) -> bytes:
-    """Returns the next packet of an upload. No frame has parts of two."""
+    """Returns the next packet of an upload. A frame never spans two packets."""
     packet = bytearray()
     while len(packet) < num_bytes:
         chunk = parse(pb.Frame, await _read_request(call, timing.IDLE_S)).data
@@ -532,7 +551,10 @@ async def _read_packet(call: Call, num_bytes: int) -> bytes:
 
 
 async def _discard_input(call: Call) -> None:
-    """Lets a caller finish its upload. gRPC hides the reason for a refusal from one that writes."""
+    """Reads and discards the rest of an upload.
+
+    gRPC does not report the reason for a refusal to a client that is still writing.
+    """
     with suppress(TimeoutError):
         async with asyncio.timeout(timing.CALL_S):
             while await call.read() is not None:

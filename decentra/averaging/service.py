@@ -1,9 +1,12 @@
-"""The averaging service: drives the coordinator and carries out its effects. No gRPC, no tensors.
+"""The averaging service, which runs the coordinator state machine and executes its effects.
 
-Every change goes through one queue. `Service.run` takes a batch of jobs from it, runs them on the
-coordinator, writes the new entries to disk in one transaction, and only then sends them to peers
-and answers the callers. A peer has a few places in the queue, so a batch is all that waits, and an
-order of the organiser is in the next one.
+All state changes go through one queue. `Service.run` takes a batch of jobs from the queue, runs
+them on the coordinator, and writes the new log entries to disk in one transaction. Only then does
+it send the entries to peers and respond to the callers. Each peer has only a few slots in the
+queue, so a batch can include all queued jobs, and an admin command is always processed in the next
+batch.
+
+This module does not use gRPC or handle tensors.
 """
 
 from __future__ import annotations
@@ -57,46 +60,51 @@ from decentra.storage.kept_rounds import KeptRounds
 from decentra.storage.log_store import LogStore, entries_before
 from decentra.storage.round_history import read_history
 
-# The allowance of all peers together in the log. With snapshots and on disk, that is 20 MB a day.
-# A counted delta clears its peer's debt, and a join is paid for by a use of its invite.
+# Rate limit on the log bytes written for all peers combined. Including snapshots and storage
+# overhead, this is 20 MB per day. A merged delta resets its peer's usage. Joins with an invite are
+# not charged, because the invite's number of uses already limits them.
 LOG_BYTES_PER_S = 100.0
-FREE_LOG_BYTES = 2048.0  # for each peer; in an open run, also for the joins of each place
-JOIN_BYTES = 1024.0  # about what a peer adds with its admission and its first share
-ENTRY_OVERHEAD_BYTES = 200  # its signature, and its link to the entry before
-# Entries that deal shards have a share of their own. A reader may need hundreds for one delta.
+# Burst allowance per peer. In an open run, it is also the allowance for joins per peer slot.
+FREE_LOG_BYTES = 2048.0
+JOIN_BYTES = 1024.0  # Approximate log size of a peer's admission and first expert assignment.
+ENTRY_OVERHEAD_BYTES = 200  # The entry's signature and the hash of the previous entry.
+# Shard assignments have a separate rate limit, because a trainer may need hundreds of them for a
+# single delta.
 DEAL_BYTES_PER_S = 40.0
 FREE_DEAL_BYTES = 256e3
-NUM_VERIFIED_AT_ONCE = 64  # entries of a peer's log, before other tasks get their turn
-# The pause after a broadcast, for each receiver, so that many arrivals share the next one.
+NUM_VERIFIED_AT_ONCE = 64  # Log entries to verify before yielding to the event loop.
+# Delay per receiver after a broadcast, so that jobs arriving in the meantime are batched into the
+# next broadcast.
 PAUSE_PER_PEER_S = 1e-4
 
 REVOKED = "the organiser revoked this peer"
-STARTING = "the host has just started; it loads its weights, and waits for peers to come back"
-DISK_FULL = "the host cannot write its log: rounds wait until its disk has room"
+STARTING = "the host has just started; it is loading its weights and waiting for peers to reconnect"
+DISK_FULL = "the host cannot write its log: rounds are paused until disk space is freed"
 REPLACED = (
-    "this host was replaced: the run goes on with a host that has taken it over. "
-    "To bring the run back here, use 'decentra host --take-over' with a peer's folder"
+    "this host was replaced: another host has taken over the run. To move the run back here, use "
+    "'decentra host --take-over' with a peer's folder"
 )
-OUTDATED = "a peer had a later log than this host, which has stored it; start the host again"
+OUTDATED = "a peer had a later log than this host; it has been saved, so start the host again"
 
-Charge = Callable[[float], None]  # gets the seconds of CPU time that a caller's job has taken
+Charge = Callable[[float], None]  # Called with the CPU seconds spent on a caller's job.
 
 
 def _no_charge(_spent_s: float) -> None:
-    """The organiser and the service itself have no budget."""
+    """Does nothing. Used for the organiser and the service itself, which have no quota."""
 
 
 @dataclass
 class _Job:
-    """A call of the coordinator that waits in the queue.
+    """A queued call to the coordinator.
 
     Attributes:
-        call: Takes the time, and returns the effects.
-        answer: Runs once the effects are carried out, before any later job.
-        payer: Pays for the entries of `call`.
-        charge: Pays for its time.
+        call: A function that takes the current time and returns the effects.
+        answer: A function that runs after the effects are executed and before any later job.
+        payer: The peer that is charged for the log entries that `call` produces.
+        charge: A callback that charges the caller for the CPU time used.
         spent_s: The CPU time of `call`.
-        result: Gets the return value of `answer`, or the refusal. None if no caller waits.
+        result: The future that receives the return value of `answer`, or the `refusal` exception.
+            None if no caller is waiting.
         refusal: The exception that `call` raised.
     """
 
@@ -123,25 +131,30 @@ class _Job:
 
 @dataclass
 class Service:
-    """One term of a run's averaging service. Call `recover`, then keep `run` running.
+    """A run's averaging service for one term (the lifetime of one host process).
+
+    Call `recover` first, then run `run` as a long-lived task.
 
     Attributes:
-        manifest: The run's rules.
-        trust: Verifies the run's statements. The service keeps its revocations up to date.
-        certificate: The run key's signed statement that names `key`.
+        manifest: The run's manifest.
+        trust: Verifies the run's signed statements. The service keeps its revocation list up to
+            date.
+        certificate: The statement, signed by the run key, that certifies `key`.
         key: Signs the log.
         store: Stores the log.
-        blobs: The files of the host's peer.
-        events: Receives events for people.
+        blobs: The blob store of the host's storage peer.
+        events: Receives user-facing events.
         compute: Runs a blocking function outside the event loop.
         wall_clock: Returns Unix time.
-        host: The id of the storage peer beside the service.
-        host_peer: That peer, which takes longer to start.
-        signed_log: The log as it is on disk.
-        kept: Pins those files that lead from the initial weights to a sync run's rounds.
-        coordinator: The state machine. Others may read it; only the service changes it.
-        blocked_reason: Why no entry can be written now, for people; empty if one can.
-        on_revoked: Is called when `trust` has new revocations.
+        host: The id of the host's storage peer.
+        host_peer: A future for the host's storage peer, which starts more slowly than the service.
+        signed_log: The log entries that have been written to disk.
+        kept: Pins the files needed to reconstruct each round of a synchronous run from the initial
+            weights.
+        coordinator: The state machine. Other code may read it, but only the service modifies it.
+        blocked_reason: A user-facing explanation of why the log is not writable. Empty if it is
+            writable.
+        on_revoked: Called when revocations are added to `trust`.
     """
 
     manifest: Manifest
@@ -171,16 +184,17 @@ class Service:
     _queue: asyncio.Queue[_Job] = field(init=False, default_factory=asyncio.Queue)
     _ticked_at: float = field(init=False, default=-1.0)
     _published_plan: Plan | None = field(init=False, default=None)
-    _later_log: Sequence[bytes] = field(init=False, default=())  # it ends this term
+    # A peer's log that supersedes this term.
+    _later_log: Sequence[bytes] = field(init=False, default=())
 
     def recover(self, now: float) -> None:
-        """Reads the log, if the run has begun. Blocks.
+        """Restores the state from the log, if there is one. This method blocks.
 
         Args:
             now: The event loop's time.
 
         Raises:
-            IntegrityError: The log is not this run's, or was edited.
+            IntegrityError: The log belongs to another run, or was modified.
             Superseded: Another host has taken the run over.
         """
         self.signed_log = SignedLog(self.manifest, self.trust)
@@ -213,13 +227,13 @@ class Service:
         if self.signed_log.state.term.host > self.trust.check_certificate(self.certificate).host:
             raise Superseded(REPLACED)
 
-    # ------------------------------------------------------------ the pump
+    # ------------------------------------------------------------ main loop
 
     async def run(self) -> None:
-        """Begins a term, and processes the queue until it is cancelled.
+        """Begins a term and processes the job queue until cancelled.
 
         Raises:
-            Superseded: A peer has shown a later term.
+            Superseded: A peer has presented a log with a later term.
         """
         await self._barrier.wait()
         await self._begin_term()
@@ -245,7 +259,8 @@ class Service:
         self.blocked_reason = ""
         start = next_number(self.signed_log.state.term.start, self.wall_clock())
         host = self.trust.check_certificate(self.certificate).host
-        if host != self.signed_log.state.term.host:  # its peers hear of it only now, by gossip
+        # Peers only discover a new host now, through gossip.
+        if host != self.signed_log.state.term.host:
             self._barrier.postpone(_now() + timing.GOSSIP_S)
         term = Term(*host, start, os.urandom(8).hex())
         missing = self._first_missing_round()
@@ -261,19 +276,19 @@ class Service:
     def _end_if_superseded(self) -> None:
         if not self._later_log:
             return
-        with suppress(OSError):  # a peer will show it again
+        with suppress(OSError):  # A peer will send the log again.
             self._store(self.signed_log.verify(self._later_log))
         self._check_not_replaced()
         raise Superseded(OUTDATED)
 
     async def _submit(self, job: _Job) -> Any:
-        """Queues a job and waits for its result. A job that is cancelled in time is dropped."""
+        """Queues a job and awaits its result. The job is dropped if cancelled before it runs."""
         job.result = asyncio.get_running_loop().create_future()
         self._queue.put_nowait(job)
         return await job.result
 
     async def _submit_for_caller(self, job: _Job) -> None:
-        """Like `_submit`, but tells a remote caller why the log cannot be written now."""
+        """Like `_submit`, but raises `HostBusy` with the reason if the job times out."""
         try:
             async with asyncio.timeout(timing.WRITE_S):
                 await self._submit(job)
@@ -281,7 +296,7 @@ class Service:
             raise HostBusy(f"{self.blocked_reason or 'the host is busy'}; try again") from None
 
     async def _next_jobs(self) -> list[_Job]:
-        """Waits for the next batch of jobs, and adds a tick if one is due."""
+        """Waits for the next batch of jobs, and appends a periodic tick when necessary."""
         jobs = []
         with suppress(TimeoutError):
             async with asyncio.timeout(timing.RETRY_S):
@@ -311,7 +326,10 @@ class Service:
         return effects + self.coordinator.commit(now)
 
     def _charge_entries(self, payer: str, effects: Sequence[Effect], now: float) -> None:
-        """A snapshot is free, since it takes the place of the next one that would be due."""
+        """Charges a peer for the log entries in `effects`.
+
+        Snapshots are not charged, because each one replaces the next periodic snapshot.
+        """
         for effect in effects:
             if isinstance(effect, Write) and not isinstance(effect.entry, log.Snapshot):
                 num_bytes = len(serialization.to_bytes(effect.entry)) + ENTRY_OVERHEAD_BYTES
@@ -320,13 +338,13 @@ class Service:
                 allowance.charge(payer, num_bytes, now)
 
     def _revoke(self, subjects: Set[str]) -> None:
-        """Makes revocations hold for all further requests, and ends those that are open."""
+        """Applies revocations to all future requests, and terminates affected open requests."""
         if not subjects <= self.trust.revoked:
             self.trust.revoked |= subjects
             self.on_revoked()
 
     async def _write(self, effects: Sequence[Effect]) -> list[bytes]:
-        """Stores the new entries, and returns them signed. It retries while the disk is full."""
+        """Signs, stores and returns the new entries. Retries while the disk is full."""
         entries = [effect.entry for effect in effects if isinstance(effect, Write)]
         if not entries:
             return []
@@ -339,7 +357,7 @@ class Service:
                 break
             except OSError as error:
                 self.blocked_reason = DISK_FULL
-                reason = f"the log cannot be written ({error}): rounds wait; free some space"
+                reason = f"the log cannot be written ({error}): rounds are paused; free some space"
                 self.events.emit("disk-full", reason=reason)
                 await asyncio.sleep(pause_s)
         self.blocked_reason = ""
@@ -349,7 +367,7 @@ class Service:
         return signed_entries
 
     def _dispatch(self, effects: Sequence[Effect]) -> None:
-        """Sends the messages for single peers, and reacts to the entries that are now on disk."""
+        """Sends messages addressed to individual peers, and handles the newly written entries."""
         for effect in effects:
             if isinstance(effect, Send):
                 self._send(effect)
@@ -374,7 +392,7 @@ class Service:
             mailbox.put(message)
 
     def _broadcast(self, signed_entries: Sequence[bytes]) -> int:
-        """Sends new entries, the plan and changes to all peers. Returns the number of receivers."""
+        """Broadcasts new entries, plan changes and peer changes. Returns the receiver count."""
         messages: list[StateMessage] = []
         if self.coordinator.plan != self._published_plan:
             self._published_plan = self.coordinator.plan
@@ -397,23 +415,25 @@ class Service:
         return self.coordinator.membership.has_budget(peer, _now())
 
     def check_join(self, applicant: Applicant) -> None:
-        """Raises `Refused` if a peer may not join now. It changes nothing."""
+        """Raises `Refused` if a peer may not join now. Has no side effects."""
         admit(self.coordinator.membership, applicant, _now())
 
     async def join(self, applicant: Applicant, address: str = "") -> log.Rights:
         """Admits a peer to the run, and returns its rights.
 
         Args:
-            applicant: The peer.
-            address: Where it calls from, as budgets count it. It matters only without an invite.
+            applicant: The peer that requests admission.
+            address: The caller's address, in the form used for quotas. Only used if the peer has no
+                invite.
 
         Raises:
             Refused: The peer may not join.
-            HostBusy: It has no invite, and too many such peers have just come.
+            HostBusy: The peer has no invite, and too many such peers have joined recently.
         """
         members = self.coordinator.state.members
         is_newcomer = applicant.role is not Role.OBSERVER and applicant.peer not in members
-        # If nothing has to be written, neither a restart nor a full disk delays the answer.
+        # Skip the queue if there is nothing to write, so that neither a restart nor a full disk
+        # delays the response.
         if is_newcomer or admit(self.coordinator.membership, applicant, _now()) is not None:
             if 2 * self.signed_log.snapshot_bytes > log.MAX_ENTRY_BYTES:
                 raise Refused(f"the run is full: its log has no room beyond {len(members)} members")
@@ -425,24 +445,24 @@ class Service:
         return applicant.rights if member is None else member.rights
 
     def _admit_uninvited(self, applicant: Applicant, address: str, now: float) -> list[Effect]:
-        """No invite bounds these joins, so their address pays for them."""
+        """Admits a peer that has no invite, rate-limiting such joins by address."""
         joins = self._join_allowance
         if joins.must_wait(address, now) or joins.total_debt(now) > 2 * joins.total_free_debt:
-            raise HostBusy("very many peers have just come without an invite; try again")
+            raise HostBusy("too many peers have just joined without an invite; try again")
         self._claim_place_for(address, applicant.peer, now)
         effects = self.coordinator.admit(applicant, now)
         joins.charge(address, JOIN_BYTES, now)
         return effects
 
     def _claim_place_for(self, address: str, peer: PeerId, now: float) -> None:
-        """Without invites, the peers of one address get at most half of the places."""
+        """Claims a slot for an uninvited peer. Each address may use at most half of the slots."""
         others = self.coordinator.membership.occupants(now, with_expected=True) - {peer}
         self._addresses = {each: self._addresses[each] for each in others & self._addresses.keys()}
         num_taken = list(self._addresses.values()).count(address)
         if 2 * num_taken >= self.manifest.admission.max_peers:
             raise HostBusy(
-                f"{num_taken} peers at your address have half of the run's places; "
-                "wait until one leaves, or ask the organiser for an invite"
+                f"{num_taken} peers at your address already use half of the run's slots; wait "
+                "until one leaves, or ask the organiser for an invite"
             )
         self._addresses[peer] = address
 
@@ -452,26 +472,27 @@ class Service:
         """Accepts a peer's stream.
 
         Args:
-            hello: Its first message.
-            charge: Pays for its time.
+            hello: The first message on the stream.
+            charge: A callback that charges the caller for the CPU time used.
             address: See `join`.
 
         Returns:
-            The mailbox that gets all messages for the peer until `detach`.
+            The mailbox that receives all messages for the peer until `detach` is called.
 
         Raises:
             Refused: The peer may not connect.
-            LogBehind: The peer should call `take_log`, and then try again at once.
-            StillStarting: The host waits for other peers. The peer should try again at once too.
-            HostBusy: The run is full, or the peer has used up its share of the log for now.
+            LogBehind: The peer should send its log (see `take_log`) and then retry immediately.
+            StillStarting: The host is waiting for other peers. The peer should retry immediately.
+            HostBusy: The run is full, or the peer has exceeded its rate limit for log entries.
         """
         if hello.position > self.signed_log.position or not self.trust.revoked.issuperset(
             hello.revoked
         ):
-            raise LogBehind("the host lacks entries that this peer has")
+            raise LogBehind("the host is missing log entries that this peer has")
         self._barrier.arrive(hello.peer, _now())
         try:
-            # Gossip may bring the peer a newer log meanwhile, which its next hello shows.
+            # Limit the wait, because the peer may receive a newer log through gossip in the
+            # meantime and can only report it in its next hello.
             async with asyncio.timeout(timing.FLUSH_S):
                 await self._has_begun.wait()
                 if hello.peer != self.host:
@@ -483,7 +504,8 @@ class Service:
         self._close_mailbox(hello.peer, "")  # the new stream takes over
         job = _Job(partial(self._greet, hello, address), partial(self._welcome, hello))
         if not self.coordinator.membership.is_expected(hello.peer, _now()):
-            job.payer = hello.peer  # a newcomer's first share is a part of its join
+            # A new peer's first expert assignment is counted as part of its join.
+            job.payer = hello.peer
         job.charge = charge
         mailbox: Mailbox = await self._submit(job)
         return mailbox
@@ -496,21 +518,25 @@ class Service:
         return self.coordinator.handle(hello.peer, hello, now)
 
     def _check_log_share(self, peer: PeerId, now: float) -> None:
-        """Each new stream lets a peer declare its rows and its experts anew."""
+        """Raises `HostBusy` if the peer has exceeded its rate limit for log entries.
+
+        The limit is needed because a peer can redeclare its rows and experts on each new stream.
+        """
         if self._log_allowance.must_wait(peer, now):
             raise HostBusy("this peer has changed its rows or its experts too often; try again")
 
     async def deliver(
         self, mailbox: Mailbox, messages: Sequence[PeerMessage], charge: Charge = _no_charge
     ) -> None:
-        """Queues the messages of one frame, once the peer's stream has a place in the queue."""
+        """Waits until the peer has a free queue slot, then queues the messages of one frame."""
         await mailbox.places.acquire()
 
         def handle(now: float) -> list[Effect]:
             may_get_shards = not self._deal_allowance.must_wait(mailbox.peer, now)
             effects = []
             for message in messages:
-                if may_get_shards or not isinstance(message, ShardReport):  # readers repeat these
+                # Shard reports can be skipped, because trainers resend them.
+                if may_get_shards or not isinstance(message, ShardReport):
                     effects += self.coordinator.handle(mailbox.peer, message, now)
             return effects
 
@@ -528,9 +554,10 @@ class Service:
         self._queue.put_nowait(_Job(call))
 
     async def take_log(self, signed_entries: Sequence[bytes]) -> None:
-        """Takes a peer's log. Its revocations hold here, even if its other entries are lost.
+        """Processes a peer's log. Its revocations are applied even if its other entries are not.
 
-        Before the term has begun, it starts from a later log. Afterwards a later term ends it.
+        If the term has not begun yet, the service adopts a newer log. After that, a log with a
+        later term shuts the service down.
 
         Raises:
             IntegrityError: The entries are forged.
@@ -563,13 +590,11 @@ class Service:
             self._barrier.postpone(_now())
             raise Unreachable(f"the host cannot write its log ({error}): free some space") from None
         self._start_from_log()
-        reason = (
-            f"a peer had a newer log; the run goes on from entry {self.signed_log.position.number}"
-        )
+        reason = f"a peer had a newer log; continuing from entry {self.signed_log.position.number}"
         self.events.emit("log-restored", reason=reason)
 
     def _store(self, continuation: Continuation) -> None:
-        """Blocks the event loop, so that nothing else writes meanwhile."""
+        """Appends entries to the log, blocking the event loop to prevent concurrent writes."""
         entries = continuation.entries
         if entries:
             self.store.append([entry.signed for entry in entries], first=entries[0].position.number)
@@ -578,8 +603,12 @@ class Service:
             self.kept.follow(verified.position.number, verified.entry)
 
     def _welcome(self, hello: Hello) -> Mailbox:
-        """Fills a new mailbox. This runs between two batches, so all of its content is on disk."""
-        is_revoked = hello.peer in self.trust.revoked  # later in the same batch
+        """Creates a peer's mailbox with the missed entries and the current state.
+
+        This runs between two batches, so everything in the mailbox is already on disk.
+        """
+        # The peer may have been revoked later in the same batch.
+        is_revoked = hello.peer in self.trust.revoked
         missed = () if is_revoked else self._missed_by(hello)
         mailbox = Mailbox(hello.peer, hello.process, missed)
         if is_revoked:
@@ -591,7 +620,11 @@ class Service:
         return mailbox
 
     def _missed_by(self, hello: Hello) -> Sequence[bytes]:
-        """A newcomer has no use for earlier entries, unless it can compute the initial weights."""
+        """Returns the log entries that a connecting peer needs.
+
+        A new peer only needs the entries from the latest snapshot on, unless it can compute the
+        initial weights locally.
+        """
         if hello.position.number or self.manifest.model.has_new_adapter:
             return self.signed_log.entries_after(hello.position)
         return self.signed_log.tail
@@ -604,11 +637,11 @@ class Service:
     # ------------------------------------------------------------ readers
 
     def status(self, *, with_counters: bool = True) -> tuple[SwarmView, Diagnostics]:
-        """Returns what a reader gets beside `signed_log`. It holds no invite.
+        """Returns the status that readers receive along with `signed_log`. It contains no invite.
 
         Args:
-            with_counters: Include what peers report about themselves. `pull` leaves that out, so
-                that no peer can break it.
+            with_counters: Whether to include values that peers report about themselves. `pull`
+                omits them so that a peer cannot make it fail.
         """
         coordinator = self.coordinator
         swarm = coordinator.views.complete()
@@ -632,18 +665,18 @@ class Service:
     # ------------------------------------------------------------ the organiser
 
     async def command(self, kind: str, argument: str) -> str:
-        """Carries out an order of the organiser.
+        """Executes an admin command from the organiser.
 
         Args:
-            kind: One of those in `OrderHandler.carry_out`, such as "stop".
+            kind: A command name that `OrderHandler.carry_out` supports, such as "stop".
             argument: Depends on the kind, such as a reason or a `names.Subject`.
 
         Returns:
-            A sentence that says what was done; for "restore-points", JSON of `RestorePoints`.
+            A description of the result, or `RestorePoints` as JSON for "restore-points".
 
         Raises:
-            Refused: The order is invalid.
-            Unreachable: It cannot be carried out at the moment.
+            Refused: The command is invalid.
+            Unreachable: The command cannot be executed at the moment.
         """
 
         async def submit(order: Order) -> None:
@@ -655,12 +688,12 @@ class Service:
         return await handler.carry_out(kind, argument)
 
     async def order(self, order: Order) -> None:
-        """Gives an order to the coordinator, and returns once its entries are on disk."""
+        """Submits a command to the coordinator, and returns once its log entries are on disk."""
         await self._submit(_Job(partial(self.coordinator.command, order)))
 
 
 def _share_cost(jobs: Sequence[_Job], spent_s: float) -> None:
-    """Charges each job for its own call, and for an equal part of the rest of its batch."""
+    """Charges each job for its own CPU time plus an equal part of the batch's overhead."""
     common_s = spent_s - sum(job.spent_s for job in jobs)
     for job in jobs:
         job.charge(job.spent_s + common_s / len(jobs))

@@ -1,8 +1,11 @@
-"""Keeps a host from beginning its term until its peers are back.
+"""Delays the start of a host's term until its peers have reconnected.
 
-It may have started from an old backup, or from the folder of a peer that was behind. A term starts
-from the newest log that the host has seen by then. And the first peer should not merge alone, so
-a host that has taken over lets none in until the others have had the time to find it.
+A term is the period during which one host process writes the run's log. The host may have been
+restored from an old backup or from the state of a peer that was behind, so it waits and then starts
+the term from the newest log it has received.
+
+The barrier also prevents a round from being merged with only the first peer to reconnect. After a
+take-over, the host accepts no peer until the others have had time to discover it.
 """
 
 from __future__ import annotations
@@ -15,15 +18,16 @@ from decentra.ids import PeerId
 from decentra.protocol import timing
 from decentra.protocol.run_state import RunState
 
-NUM_RECENT_COMMITS = 4  # for each fragment; their senders are waited for
+NUM_RECENT_COMMITS = 4  # Per fragment. The barrier waits for the senders of these commits.
 
 
 class TermBarrier:
-    """Opens when the host's own peer and the recent senders are back, or those are late.
+    """A barrier that waits for the host's storage peer and recent delta senders, with a timeout.
 
     Args:
-        host: The storage peer beside the service. Others may need it to reach the service, so the
-            wait for them begins with its arrival. It may load its weights for any time.
+        host: The id of the host's storage peer. The timeout starts only when this peer connects,
+            because other peers may need it to reach the service, and it can take arbitrarily long
+            to load its weights.
     """
 
     def __init__(self, host: PeerId) -> None:
@@ -34,7 +38,7 @@ class TermBarrier:
         self._changed = asyncio.Event()
 
     def expect(self, state: RunState) -> None:
-        """Chooses the peers to wait for, by the newest state that the host knows."""
+        """Selects the peers to wait for, based on the newest run state that the host has."""
         first_recent = state.num_commits - NUM_RECENT_COMMITS * len(state.fragment_states)
         members = [member for member in state.members.values() if member.peer not in state.revoked]
         awaited = {member.peer for member in members if member.contributed > first_recent}
@@ -42,7 +46,7 @@ class TermBarrier:
         self._awaited = (awaited - {state.host}) | {self._host} if is_running else set()
 
     def arrive(self, peer: PeerId, now: float) -> None:
-        """Notes that a peer is back, and has no newer log."""
+        """Records that a peer has reconnected and does not have a newer log."""
         if self._are_all_back() or now >= self._deadline:
             return
         if peer == self._host and peer not in self._arrived:
@@ -51,21 +55,22 @@ class TermBarrier:
         self._changed.set()
 
     def open(self) -> None:
-        """Ends the wait."""
+        """Opens the barrier without waiting for the remaining peers."""
         self._awaited = set()
         self._changed.set()
 
     def postpone(self, now: float) -> None:
-        """Begins the wait anew at this time."""
+        """Restarts the timeout from `now`, unless that would shorten it."""
         self._deadline = max(self._deadline, now + timing.TERM_WAIT_S)
 
     def _are_all_back(self) -> bool:
-        if self._awaited == {self._host}:  # a backup from before the peers came names none of them
+        # A backup taken before any peer joined lists no peers, so wait for at least one.
+        if self._awaited == {self._host}:
             return self._awaited < self._arrived
         return self._awaited <= self._arrived
 
     async def wait(self) -> None:
-        """Returns when the peers are back, or at the deadline."""
+        """Waits until the expected peers have reconnected or the timeout expires."""
         loop = asyncio.get_running_loop()
         while not self._are_all_back() and loop.time() < self._deadline:
             self._changed.clear()

@@ -22,13 +22,13 @@ from decentra.runtime.transport.hostnames import split_address
 from decentra.runtime.transport.reach import Scope, describe_limit, scope_of
 from decentra.storage.files import Folder
 
-# This is not a real host name. Clients pin the certificate itself, so the name only has to be the
-# same on both sides.
+# This is not a real host name. Clients pin the certificate itself, so the name only has to match on
+# both sides.
 TLS_NAME = "averaging.decentra"
 TLS_FILE = "tls.pem"
 
 _CERTIFICATE_START = b"-----BEGIN CERTIFICATE-----"
-# The certificate is valid practically for ever, so that a wrong clock locks no peer out.
+# The certificate effectively never expires, so that a wrong clock cannot lock a peer out.
 _VALID_FROM = datetime(2000, 1, 1, tzinfo=UTC)
 _VALID_UNTIL = datetime(2199, 1, 1, tzinfo=UTC)
 
@@ -74,7 +74,7 @@ def create_tls() -> ServerTls:
 
 
 def load_or_create_tls(folder: Folder) -> ServerTls:
-    """Reads the key and the certificate from `TLS_FILE`, which it creates at the first start.
+    """Loads the key and the certificate from `TLS_FILE`, creating the file if it does not exist.
 
     Raises:
         ConfigError: The file is damaged.
@@ -102,17 +102,17 @@ def _create_in(folder: Folder) -> ServerTls:
 
 
 async def fetch_certificate(address: str, timeout_s: float, pipe: Path | None = None) -> bytes:
-    """Returns a server's unverified certificate in PEM. It sends nothing but the TLS handshake.
+    """Returns a server's unverified certificate in PEM, performing only the TLS handshake.
 
     Args:
         address: The server's `host:port`. With a pipe, it is only used in messages.
-        timeout_s: The deadline for connection and handshake.
-        pipe: A Unix socket that leads to the server.
+        timeout_s: The timeout for connecting and completing the handshake.
+        pipe: A Unix socket that forwards to the server.
 
     Raises:
-        Unreachable: No averaging service answers there.
+        Unreachable: No averaging service responds at the address.
     """
-    # The default context would load every certificate authority of this machine.
+    # The default context would load all of the system's CA certificates.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # The caller verifies the fingerprint later, once it has the run key's signature over it.
     context.check_hostname = False

@@ -118,9 +118,9 @@ def test_in_an_open_run_one_address_gets_half_of_the_places(tmp_path: Path) -> N
             await until(lambda: not service.has_budget(first.peer))
             for _ in range(3):
                 await enter(host, "lab")
-            with pytest.raises(HostBusy, match="half of the run's places"):
+            with pytest.raises(HostBusy, match="half of the run's slots"):
                 await enter(host, "lab")
-            with pytest.raises(HostBusy, match="half of the run's places"):
+            with pytest.raises(HostBusy, match="half of the run's slots"):
                 await service.connect(first, address="lab")
             await enter(host, "home")
             await host.enter(host.invite(), "invited")

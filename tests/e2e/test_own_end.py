@@ -47,7 +47,7 @@ def test_a_run_ends_by_itself_and_is_resumed_with_and_without_its_host(tmp_path:
         assert too_late.exit_code() == 4
         assert "decentra resume" in too_late.last_json()["error"]
 
-        assert "goes on" in cluster.run("resume", run.root)["answer"]
+        assert "continues" in cluster.run("resume", run.root)["answer"]
         anna = join(cluster, invite, "anna")
         waiting = "round 21 waits for ben (away)"
         cluster.wait_for("anna to wait", lambda: waiting in anna.err, 120)

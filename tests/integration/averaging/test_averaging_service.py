@@ -320,7 +320,7 @@ def test_a_restarted_service_answers_readers_at_once_and_orders_in_time(tmp_path
             await asyncio.wait_for(join(service, BEN, Role.OBSERVER), 0.1)
             stopping = service.command("stop", "enough")
             await asyncio.gather(stopping, connect(service, HOST))
-            with pytest.raises(Unreachable, match="loads its weights"):
+            with pytest.raises(Unreachable, match="loading its weights"):
                 await service.command("rollback", str(RollbackOrder(1)))
         async with serving(tmp_path) as service:
             assert service.signed_log.state.stop_reason == "enough"
