@@ -1,1 +1,1 @@
-"""The host of a run: averaging service, bootstrap node, storage peer and page in one process."""
+"""The host process of a run: averaging service, bootstrap node, storage peer and status page."""

@@ -1,4 +1,4 @@
-"""Logs the warnings of `decentra status` on the host, when each begins and when it ends."""
+"""Logs the warnings that `decentra status` shows on the host, as they appear and clear."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class WarningReporter:
     """Emits the events "warning" and "warning-ended"."""
 
     events: EventSink
-    _active: dict[str, str] = field(default_factory=dict)  # each kind's text, without its numbers
+    _active: dict[str, str] = field(default_factory=dict)  # Text by kind, with numbers masked.
 
     async def run(self, get_warnings: Callable[[], Mapping[str, str]]) -> None:
         """Polls the run's warnings until the task is cancelled."""
@@ -27,7 +27,7 @@ class WarningReporter:
             self.update(get_warnings())
 
     def update(self, warnings: Mapping[str, str]) -> None:
-        """Reports the changes since the last call. A change of only a number is not reported.
+        """Reports changes since the last call, ignoring those that only affect numbers in a text.
 
         Args:
             warnings: The text of each active warning, by kind.

@@ -59,12 +59,13 @@ class HostOptions:
     """The addresses and invites of a host.
 
     Attributes:
-        address: The name or address under which others reach this machine.
+        address: The host name or address at which peers reach this machine.
         listen_host: The IP address to listen on.
-        bootstrap_port: The port of the bootstrap node. 0 takes any free one.
-        service_port: The port of the averaging service. 0 takes any free one.
-        guests: Get the host's invites.
-        page_port: The port of the web page. 0 takes any free one, and None prefers the usual one.
+        bootstrap_port: The port of the bootstrap node. 0 selects a free port.
+        service_port: The port of the averaging service. 0 selects a free port.
+        guests: The peers to create invites for.
+        page_port: The port of the web page. 0 selects a free port, and None prefers the default
+            port.
         relay: The address of a bootstrap node through which peers can reach this host.
     """
 
@@ -79,17 +80,20 @@ class HostOptions:
 
 @dataclass(frozen=True)
 class HostAddresses:
-    """How others reach a running host.
+    """The addresses and invites of a running host, and related messages for the organiser.
 
     Attributes:
-        invites: By name, which may be empty. There are none without the run key.
+        invites: The invites, keyed by peer name ("" for an unnamed invite). Empty if the run key is
+            not available.
         bootstrap: The multiaddresses of the bootstrap node.
-        endpoint: The addresses of the averaging service, and what the organiser should know.
-        page_url: The web page. Empty if there is none.
-        organiser_page_url: The same page with the invite.
-        end_reason: Why the run has ended; None if peers can join it.
-        waits_for: Says whom the run will wait for, if anybody.
-        roster_warnings: What about the invites does not fit the run.
+        endpoint: The addresses of the averaging service, with related notices and warnings.
+        page_url: The URL of the web page. Empty if there is no page.
+        organiser_page_url: The URL of the organiser's version of the page, which also shows the
+            invite.
+        end_reason: The reason why the run has ended, or None if peers can still join it.
+        waits_for: A description of the peers that the run will wait for. May be empty.
+        roster_warnings: Warnings about conflicts between the invites and the run's settings or
+            state.
     """
 
     invites: dict[str, Invite]
@@ -112,24 +116,24 @@ async def run_host(
 ) -> str:
     """Hosts a run until `stop` is set, and returns the reason for stopping.
 
-    The averaging service starts first. The other parts need libraries that take seconds to load,
-    and after a restart the rounds should not wait for them.
+    The averaging service starts first. The other components depend on libraries that take seconds
+    to import, which should not delay rounds after a restart.
 
     Args:
         run: The run's directory.
-        options: Where to listen.
-        stop: Ends the host.
-        events: Gets the events of all parts.
-        on_ready: Is called once, when all parts listen.
+        options: The addresses to listen on and the peers to invite.
+        stop: Shuts the host down when set.
+        events: Receives the events of all components.
+        on_ready: Called once, when all components are listening.
 
     Raises:
         ConfigError: The run is hosted already, a port is in use, or a key is missing or wrong.
         ManifestMismatch: The manifest was edited after the run began.
         IntegrityError: The log or the initial weights are damaged.
-        Superseded: A later term has begun.
+        Superseded: Another host process has taken over the run.
     """
     manifest = run.manifest()
-    outer_optimizer_of(manifest)  # fails now, and not in round 1, if it is not installed
+    outer_optimizer_of(manifest)  # Fail early if the outer optimizer is not installed.
     show_command = shell_command("decentra", "show", run.root)
     already_hosted = f"this run is already hosted here; to see its invite, run {show_command}"
     listen = join_address(options.listen_host, options.service_port)
@@ -169,12 +173,12 @@ def make_invites(
     bootstrap: tuple[str, ...],
     services: tuple[str, ...],
 ) -> dict[str, Invite]:
-    """Returns the host's invites by name, and saves them in the run's folder.
+    """Returns the host's invites by name, and saves them in the run's directory.
 
     Args:
         run: The run's directory, with the run key.
-        guests: The peers that they admit.
-        state: Knows which invites no longer work.
+        guests: The peers to invite.
+        state: The state of the run, used to skip invites that are no longer valid.
         bootstrap: The multiaddresses of the bootstrap node.
         services: The addresses of the averaging service.
     """
@@ -197,8 +201,9 @@ def _warnings_of(running: RunningService, run: RunDir) -> dict[str, str]:
 
 
 async def _import_slow_modules(stop: StopRequest) -> None:
-    """Imports in a thread, so that the averaging service keeps answering."""
-    # Such a thread cannot be cancelled, so Ctrl-C ends the process. No peer runs here yet.
+    """Imports slow modules in a thread, so that the averaging service stays responsive."""
+    # The import thread cannot be cancelled, so Ctrl-C exits the process. This is safe because the
+    # storage peer has not started yet.
     stop.on_stop(lambda _reason: interrupts.end())
     for module in ("decentra.gossip.p2p.node", "decentra.monitoring.page"):
         await asyncio.to_thread(import_module, module)
@@ -213,7 +218,7 @@ async def _open_to_peers(
     options: HostOptions,
     events: EventSink,
 ) -> HostAddresses:
-    """Asks the router for ports, makes the invite and starts the web page."""
+    """Sets up port forwarding, creates the invites and starts the web page."""
     from decentra.monitoring.page import serve_host_page
 
     node = _node_address(agent.hello.addresses, options.address.host)
@@ -224,7 +229,7 @@ async def _open_to_peers(
     if options.relay is not None:
         endpoint = endpoint.with_relay(relayed_address(options.relay, agent.hello.peer))
         relays = (options.relay,)
-        # Peers elsewhere would only wait at an address of this network.
+        # Omit local addresses, because remote peers would only time out on them.
         hosts = tuple(host for host in hosts if scope_of(host) is Scope.INTERNET)
     own_nodes = [f"{multiaddress(host, node.port)}/p2p/{node.peer}" for host in hosts]
     bootstrap = (*relays, *own_nodes)
@@ -240,7 +245,7 @@ async def _open_to_peers(
         folder,
         get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode().partition("\n")[0],
         listen_host=options.listen_host,
-        public_host=endpoint.hosts[-1],  # the router is not asked for the page's port
+        public_host=endpoint.hosts[-1],  # The page's port is not forwarded.
         port=options.page_port,
         run_dir=run.root,
     )
@@ -267,9 +272,10 @@ async def open_storage_peer(
     events: EventSink,
     relay: str | None = None,
 ) -> Agent:
-    """Opens the host's own peer, which serves all weights, updates and files of the run.
+    """Starts the host's storage peer, which serves all weights, updates and files of the run.
 
-    Its p2p node is also a bootstrap node. With a `relay`, it also leads to the averaging service.
+    Its p2p node is also a bootstrap node. If `relay` is given, the node also forwards relayed
+    connections to the averaging service.
     """
     from decentra.gossip.service_pipe import serve_pipes
     from decentra.peer.app import open_peer
@@ -304,7 +310,10 @@ async def open_storage_peer(
 
 
 async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host: str) -> RunAccess:
-    """Gives the host's own peer its credentials. Each term admits it, so it needs no invite."""
+    """Issues credentials for the host's storage peer.
+
+    This peer needs no invite, because the service admits it at the start of each term.
+    """
     from decentra.runs.access import RunAccess
 
     identity = running.server.identity
@@ -327,7 +336,8 @@ async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host:
 
 
 async def _serve_weights(agent: Agent, running: RunningService, stop: StopRequest) -> None:
-    # This also runs if the run is over: a host that was killed at the end lacks the last updates.
+    # Run the agent even if the run is over, because a host that was killed near the end may be
+    # missing the last updates.
     await agent.run()
     while not stop.event.is_set():
         reason = (
@@ -340,7 +350,7 @@ async def _serve_weights(agent: Agent, running: RunningService, stop: StopReques
 
 
 async def _wait_for_resume(running: RunningService, stop: StopRequest) -> bool:
-    """Returns True once the run is resumed, or False once the host is to stop."""
+    """Returns True once the run is resumed, or False once the host is asked to stop."""
     while not stop.event.is_set():
         if not running.service.coordinator.state.is_over:
             return True
@@ -350,7 +360,7 @@ async def _wait_for_resume(running: RunningService, stop: StopRequest) -> bool:
 
 
 def _node_address(listen_addresses: Sequence[str], public_host: str) -> Address:
-    """Returns an address of the bootstrap node, in the family of `public_host` if it has one."""
+    """Returns a bootstrap node address, preferring the address family of `public_host`."""
     from decentra.gossip.p2p.address import parse_multiaddr
 
     addresses = [parse_multiaddr(text) for text in listen_addresses if not is_relayed(text)]

@@ -1,4 +1,7 @@
-"""Runs a bootstrap node, which is also a relay. It holds no key of a run and can serve many."""
+"""Runs a DHT bootstrap node that also acts as a relay.
+
+The node holds no run keys and can serve many runs.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +27,15 @@ async def run_bootstrap_node(
     """Runs a node until `stop` is set.
 
     Args:
-        state_dir: Keeps the node's key.
+        state_dir: The directory that stores the node's key.
         listen: The multiaddresses to listen on.
-        announce: The multiaddresses to give to others instead, behind a forwarded port.
+        announce: The multiaddresses to advertise instead of `listen`, for use behind a forwarded
+            port.
         peers: Other bootstrap nodes of the same network.
-        limits: What it allows as a relay.
-        stop: Ends the node.
-        events: Gets the node's events.
-        on_ready: Is called once with the node's multiaddresses.
+        limits: The resource limits of the relay.
+        stop: Shuts the node down when set.
+        events: Receives the node's events.
+        on_ready: Called once with the node's multiaddresses.
 
     Raises:
         ConfigError: A port or `state_dir` is in use.
@@ -48,7 +52,7 @@ async def run_bootstrap_node(
             events=events,
         )
         try:
-            reason = f"bootstrap node {node.peer_id} listens"
+            reason = f"bootstrap node {node.peer_id} is listening"
             events.emit("bootstrap-listening", addresses=node.addresses, reason=reason)
             on_ready(node.addresses)
             await stop.event.wait()

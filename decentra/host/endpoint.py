@@ -1,4 +1,4 @@
-"""Decides at which addresses peers enter the host, and what the organiser has to know of them."""
+"""Determines the addresses at which peers reach the host, and warns if their reach is limited."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ class AddressChoice:
     """The organiser's options for the host's address.
 
     Attributes:
-        host: The name or address for the invite, unless the router has a better one.
-        port: The service's port there, if a tunnel changes it.
-        is_given: The organiser named `host`. Otherwise it is this machine's local address.
-        asks_router: Whether to ask the router for ports.
+        host: The host name or address for the invite, unless UPnP provides a public address.
+        port: The service's external port, if a tunnel changes it.
+        is_given: Whether the organiser specified `host`. If not, `host` is this machine's local
+            address.
+        asks_router: Whether to request port forwarding from the router.
     """
 
     host: str
@@ -37,12 +38,13 @@ class AddressChoice:
 
 
 def choose_address(address: str | None, listen: str | None, *, allows_upnp: bool) -> AddressChoice:
-    """Interprets the host's options. The router is asked only where a port of it can be of use.
+    """Parses the host's address options, enabling UPnP only where port forwarding can help.
 
     Args:
-        address: A name or an address, which may end in ":PORT". None stands for the local address.
-        listen: The IP address to listen on. None stands for all.
-        allows_upnp: False keeps the router out of it.
+        address: A host name or IP address, optionally followed by ":PORT". None means the local
+            address.
+        listen: The IP address to listen on. None means all interfaces.
+        allows_upnp: If False, the router is never contacted.
 
     Raises:
         ConfigError: `address` or `listen` is malformed.
@@ -65,14 +67,16 @@ def choose_address(address: str | None, listen: str | None, *, allows_upnp: bool
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Where peers reach the host.
+    """The addresses at which peers can reach the host.
 
     Attributes:
-        hosts: Its names or addresses, the widest first.
-        services: The `host:port` of the averaging service at each of them, and its relayed address.
+        hosts: The host's names or addresses, with the most widely reachable first.
+        services: The `host:port` of the averaging service for each of `hosts`, followed by its
+            relayed address if it has one.
         forwarded_ports: The TCP ports that the router has opened.
-        notice: What the router did, for the organiser. Empty if there is nothing to say.
-        warning: The peers that cannot use these addresses, and the remedy. Empty if all can.
+        notice: A message for the organiser about the result of port forwarding. May be empty.
+        warning: A message that explains which peers cannot use these addresses and how to fix that.
+            Empty if all peers can use them.
     """
 
     hosts: tuple[str, ...]
@@ -98,14 +102,14 @@ async def open_endpoint(
     p2p_port: int,
     events: EventSink,
 ) -> Endpoint:
-    """Returns the host's addresses, after asking the router if `choice` says so.
+    """Returns the host's addresses, setting up port forwarding if `choice.asks_router` is set.
 
     Args:
-        stack: Closes the router's ports.
-        choice: The organiser's wishes.
+        stack: The exit stack that removes the port mappings when it closes.
+        choice: The organiser's address options.
         service_port: The port that the averaging service listens on.
         p2p_port: The port that the bootstrap node listens on.
-        events: Gets later news of the router.
+        events: Receives later changes in the state of the port forwarding.
     """
     service = join_address(choice.host, choice.port or service_port)
     plain = Endpoint(hosts=(choice.host,), services=(service,))
@@ -129,7 +133,7 @@ async def open_endpoint(
         return replace(plain, notice=notice, warning=warning)
     run_optional_task(stack, forwarding.keep_open(), events)
 
-    # Many routers do not lead from their own network back into it, so the local address stays.
+    # Many routers do not support NAT hairpinning, so the local address is listed as well.
     public_host = name or forwarding.public_host
     public_service = join_address(public_host, forwarding.public_ports[service_port])
     return Endpoint(
@@ -145,10 +149,10 @@ def _describe_forwarding(forwarding: PortForwarding) -> str:
     noun = "port" if len(ports) == 1 else "ports"
     notice = (
         f"Your router has opened TCP {noun} {' and '.join(map(str, ports))} "
-        f"at {forwarding.public_host} until this host ends (UPnP; --no-upnp turns this off)."
+        f"at {forwarding.public_host} until this host stops (UPnP; --no-upnp turns this off)."
     )
     if not forwarding.has_lease:
-        notice += " If the host is killed, remove that on the router's page."
+        notice += " If the host is killed, remove the forwarding on the router's page."
     return notice
 
 

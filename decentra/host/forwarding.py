@@ -1,4 +1,4 @@
-"""Keeps the host's ports open at its router for as long as the host runs."""
+"""Maintains UPnP port forwarding on the router while the host is running."""
 
 from __future__ import annotations
 
@@ -13,30 +13,31 @@ from decentra.protocol import timing
 from decentra.runtime.system import EventSink
 from decentra.runtime.transport.hostnames import MAX_PORT
 
-if TYPE_CHECKING:  # its library takes a moment to load, and most hosts have no router to ask
+if TYPE_CHECKING:  # The UPnP library is slow to import, and most hosts do not need it.
     from decentra.host.upnp import UpnpRouter
 
-OPEN_S = timing.DIAL_S  # the longest time by which a router delays the host's start
+OPEN_S = timing.DIAL_S  # Maximum time that the router may delay the host's startup.
 CLOSE_S = timing.DIAL_S
-RENEW_EVERY_S = timing.EXPIRY_S / 10  # a router that restarts forgets its ports
-# Another machine may have the port. These are tried in order, so that a restart gets the same one.
+RENEW_EVERY_S = timing.EXPIRY_S / 10  # A router loses its port mappings when it restarts.
+# The port may already be forwarded to another machine. These offsets are tried in order, so that a
+# restarted host gets the same port.
 PORT_OFFSETS = (0, 10, 20, 30)
 
 
 class NoPublicAddress(Unreachable):
-    """The router is behind another NAT, so a port that it forwards is of no use."""
+    """The router is behind another NAT, so its forwarded ports are not publicly reachable."""
 
 
 class PortForwarding:
     """The ports that a router forwards to this machine.
 
     Args:
-        find_router: Searches for the router, from the address that this machine has at that time.
-        events: Gets changes and failures that come after `open`.
+        find_router: Searches for the router, using this machine's address at the time of the call.
+        events: Receives changes and failures that occur after `open`.
 
     Attributes:
-        public_host: The router's address on the internet. Empty before `open`.
-        public_ports: For each forwarded port of this machine, the port at the router.
+        public_host: The router's public address. Empty before `open`.
+        public_ports: Maps each forwarded local port to the router's external port.
     """
 
     def __init__(self, find_router: Callable[[], Awaitable[UpnpRouter]], events: EventSink) -> None:
@@ -49,22 +50,25 @@ class PortForwarding:
 
     @property
     def has_lease(self) -> bool:
-        """Whether the router closes the ports by itself if this process is killed."""
+        """Whether the port mappings expire automatically if this process is killed."""
         return self._router is not None and self._router.lease_s > 0
 
     async def open(self, service_port: int, p2p_port: int, name: str | None = None) -> None:
-        """Opens the service's port, and if possible the p2p port. Call `close` also if it fails.
+        """Forwards the service port and, if possible, the p2p port.
+
+        Call `close` afterwards, even if this method fails.
 
         Args:
-            service_port: The port of the averaging service. At the router it may be another one.
-            p2p_port: The port of the bootstrap node. A run works without it.
-            name: The public name or address in the invite, if the user gave one. No port is opened
-                unless it leads to this router.
+            service_port: The port of the averaging service. The router's external port may differ.
+            p2p_port: The port of the bootstrap node. A run also works if this port is not
+                forwarded.
+            name: The public host name or address for the invite, if the user gave one. No port is
+                opened unless it resolves to this router.
 
         Raises:
-            NoPublicAddress: The router has no address on the internet.
-            Unreachable: No router answers properly and in time.
-            Refused: The router declines, or `name` leads elsewhere.
+            NoPublicAddress: The router has no public address.
+            Unreachable: No router sent a valid response in time.
+            Refused: The router rejects the request, or `name` does not resolve to the router.
         """
         deadline_s = asyncio.get_running_loop().time() + OPEN_S
         try:
@@ -83,7 +87,8 @@ class PortForwarding:
         public_host = await router.public_host()
         if public_host is None:
             raise NoPublicAddress(
-                "the router has no public address, as behind a second router or a provider's NAT"
+                "the router has no public address; it may be behind a second router or a "
+                "provider's NAT"
             )
         if name is not None and public_host not in await _resolve(name):
             raise Refused(f"{name} is not the router's address, which is {public_host}")
@@ -104,20 +109,23 @@ class PortForwarding:
                 return
 
     async def keep_open(self) -> None:
-        """Renews the ports until it is cancelled."""
+        """Periodically renews the port mappings until the task is cancelled."""
         while True:
             await asyncio.sleep(RENEW_EVERY_S)
             await self.renew()
 
     async def renew(self) -> None:
-        """Renews the ports once, and reports when that begins or ceases to fail."""
+        """Renews the port mappings once, and reports when renewal starts failing or recovers."""
         try:
             async with asyncio.timeout(2 * OPEN_S):
                 await self._renew_at(await self._find_same_router())
         except (TimeoutError, Unreachable, Refused) as error:
             if not self._is_lost:
                 cause = str(error) or "the router does not answer"
-                self._report(f"{cause}; peers elsewhere may lose this host, which keeps asking")
+                self._report(
+                    f"{cause}; remote peers may be unable to reach this host, which will keep "
+                    "retrying"
+                )
             self._is_lost = True
             return
         if self._is_lost:
@@ -127,7 +135,7 @@ class PortForwarding:
     async def _renew_at(self, router: UpnpRouter) -> None:
         assert self._router is not None
         if router.local_host != self._router.local_host:
-            # A router refuses a port that it still forwards to another address.
+            # A router refuses to map a port that it still forwards to another address.
             for public_port in self.public_ports.values():
                 with suppress(Refused):
                     await router.close_port(public_port)
@@ -145,13 +153,13 @@ class PortForwarding:
         if public_host != self.public_host:
             self._report(
                 f"the router's address has changed from {self.public_host} to {public_host}; "
-                "unless the invite has a name that follows it, "
+                "unless the invite uses a dynamic DNS name, "
                 "start the host again and send its new invite"
             )
             self.public_host = public_host
 
     async def close(self) -> None:
-        """Closes the ports, and reports those that stay open."""
+        """Removes the port mappings, and reports any that could not be removed."""
         if not self.public_ports:
             return
         try:
@@ -159,20 +167,20 @@ class PortForwarding:
                 await self._close_at(await self._find_same_router())
         except (TimeoutError, Unreachable):
             ports = " and ".join(map(str, self.public_ports.values()))
-            outlook = "it expires by itself" if self.has_lease else "remove it on the router's page"
-            self._report(f"the router did not end the forwarding of TCP {ports}; {outlook}")
+            outlook = "it will expire" if self.has_lease else "remove it on the router's page"
+            self._report(f"the router did not stop forwarding TCP {ports}; {outlook}")
 
     async def _close_at(self, router: UpnpRouter) -> None:
         for local_port, public_port in list(self.public_ports.items()):
-            with suppress(Refused):  # it has forgotten the port, or given it to another machine
+            with suppress(Refused):  # The mapping is gone or belongs to another machine.
                 await router.close_port(public_port)
             del self.public_ports[local_port]
 
     async def _find_same_router(self) -> UpnpRouter:
         """Searches for the router that opened the ports.
 
-        Its earlier URL proves nothing: after a restart it may listen elsewhere, and in another
-        network another router may answer there.
+        The router's previous URL cannot be reused. The router may listen on a different URL after a
+        restart, and on another network the same URL may belong to a different router.
         """
         assert self._router is not None
         router = await self._find_router()
@@ -186,7 +194,7 @@ class PortForwarding:
 
 
 async def _resolve(name: str) -> set[str]:
-    """Returns the IPv4 addresses of a name; none if it is unknown."""
+    """Returns the IPv4 addresses of a host name, or an empty set if it cannot be resolved."""
     try:
         infos = await asyncio.get_running_loop().getaddrinfo(name, None, family=socket.AF_INET)
     except OSError:

@@ -1,4 +1,4 @@
-"""Chooses the default addresses of a host or bootstrap node. Sends nothing."""
+"""Chooses the default addresses of a host or bootstrap node without sending any packets."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _DISCARD_PORT = 9
 
 
 def local_address() -> str:
-    """Returns this machine's IP address on its network, IPv4 if it has one."""
+    """Returns this machine's IP address on its local network, preferring IPv4."""
     for family, target in _PROBE_TARGETS:
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             # Connecting a UDP socket sends nothing. The kernel only picks a route.
@@ -23,7 +23,7 @@ def local_address() -> str:
 
 
 def is_own_address(host: str) -> bool:
-    """Returns whether `host` is an IP address of this machine. A name is not looked up."""
+    """Returns whether `host` is an IP address of this machine. Host names are not resolved."""
     with suppress(OSError):
         family, *_, address = socket.getaddrinfo(host, 0, flags=socket.AI_NUMERICHOST)[0]
         with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -35,7 +35,8 @@ def is_own_address(host: str) -> bool:
 def wildcard_address(public_host: str) -> str:
     """Returns the address to listen on so that `public_host` can be reached.
 
-    For a name or an IPv6 address that is "::", which covers both address families.
+    For a host name or an IPv6 address, this is "::" (both IPv4 and IPv6) if the system supports
+    dual-stack sockets.
     """
     is_ipv4 = multiaddress(public_host, 0).startswith("/ip4/")
     if is_ipv4 or not socket.has_dualstack_ipv6():

@@ -1,4 +1,4 @@
-"""The invites that a host prints, and the peers that its run awaits. No network."""
+"""Creates the tokens for a host's invites, and describes which peers the run will wait for."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ class Guests:
     """The peers that the organiser invites.
 
     Attributes:
-        names: Each gets an invite for one peer with that name. Without any there is one invite.
-        uses: How many peers that one invite admits.
-        is_trusted: They may reduce.
+        names: The peers' names. Each name gets its own invite for one peer. If empty, a single
+            unnamed invite is created.
+        uses: The number of peers that the unnamed invite admits.
+        is_trusted: Whether the invited peers may act as reducers, which merge deltas.
 
     Raises:
-        ConfigError: A name is malformed or repeated, or an invite with a name is for many.
+        ConfigError: A name is malformed or duplicated, or names are combined with `uses` > 1.
     """
 
     names: tuple[str, ...] = ()
@@ -40,8 +41,7 @@ class Guests:
         for name in self.names:
             if not name or names.clean(name) != name:
                 raise ConfigError(
-                    f"expected names such as anna,ben, got {name[:40]!r}; "
-                    f"{names.clean(name)!r} would do"
+                    f"expected names such as anna,ben, got {name[:40]!r}; try {names.clean(name)!r}"
                 )
         if len({names.skeleton(name) for name in self.names}) < len(self.names):
             raise ConfigError(f"expected different names, got {', '.join(self.names)}")
@@ -60,13 +60,13 @@ def parse_names(text: str | None) -> tuple[str, ...]:
 
 
 def describe_roster(guests: Guests, state: RunState) -> str:
-    """Names the peers that a run will await once these guests are invited; "" if none."""
+    """Describes the peers that the run will wait for with these guests, or returns "" if none."""
     stop = state.manifest.stop
     if state.is_stopping or (state.may_merge and not state.manifest.is_sync):
         return ""
     order = "\n    decentra excuse RUN_DIR"
     if not state.manifest.is_sync:
-        return f"The run begins when {stop.peers} trainers have come. To begin with fewer:{order}"
+        return f"The run begins when {stop.peers} trainers have joined. To begin with fewer:{order}"
 
     new_names = _new_names(guests, state)
     awaited = [participant.name for participant in roster.expected(state)] + new_names
@@ -76,12 +76,16 @@ def describe_roster(guests: Guests, state: RunState) -> str:
     if num_unnamed > 0 and not state.may_merge:
         trainers = "1 trainer" if num_unnamed == 1 else f"{num_unnamed} trainers"
         awaited.append(f"{trainers} of any name (init --peers)")
-    whom = ", ".join([*awaited, "and whoever else joins"]) if awaited else "whoever joins"
-    return f"Each round waits for {whom}. To go on without those that are absent:{order}"
+    whom = (
+        ", ".join([*awaited, "and any other peer that joins"])
+        if awaited
+        else "every peer that joins"
+    )
+    return f"Each round waits for {whom}. To continue without absent peers:{order}"
 
 
 def roster_warnings(guests: Guests, state: RunState) -> list[str]:
-    """Returns what about these guests does not fit the run."""
+    """Returns warnings about conflicts between the guest list and the run's settings or state."""
     manifest = state.manifest
     warnings = [TRUST_IS_UNUSED] if guests.is_trusted and manifest.is_sync else []
     for member in filter(None, map(state.member_named, guests.names)):
@@ -99,7 +103,7 @@ def roster_warnings(guests: Guests, state: RunState) -> list[str]:
     if are_split and num_shares is not None and num_shares != num_names:
         effect = "may stay untrained" if num_names < num_shares else "will have several owners"
         warnings.append(
-            f"{invited}, but the experts are cut into {num_shares} shares, so some {effect}. "
+            f"{invited}, but the experts are split into {num_shares} shares, so some {effect}. "
             f"For one share each, make the run with 'decentra init --peers {num_names}'."
         )
     num_peers = manifest.stop.peers
@@ -117,7 +121,7 @@ def _new_names(guests: Guests, state: RunState) -> list[str]:
 
 
 def host_tokens(guests: Guests, state: RunState) -> Sequence[Token]:
-    """Returns the tokens of a host's invites. They are the same after a restart while they work."""
+    """Returns the tokens of a host's invites, which are stable across restarts while usable."""
     return [_with_stable_id(token, state) for token in guests.tokens()]
 
 
@@ -127,7 +131,7 @@ def _with_stable_id(token: Token, state: RunState) -> Token:
         return digest_of(content.encode())[:INVITE_ID_CHARS]
 
     def is_usable(invite: str) -> bool:
-        # An invite with a name still serves the peer that has used it.
+        # A named invite remains valid for the peer that has used it.
         has_room = bool(token.name) or state.invite_uses[invite] < token.uses
         return has_room and invite not in state.revoked | state.closed_invites
 

@@ -1,4 +1,4 @@
-"""Sends the organiser's signed orders to a run's averaging service: stop, revoke, roll back."""
+"""Sends signed admin commands, such as stop, revoke and rollback, to a run's averaging service."""
 
 from __future__ import annotations
 
@@ -28,18 +28,19 @@ from decentra.runtime.transport.hostnames import LOOPBACK, join_address
 if TYPE_CHECKING:
     from decentra.averaging.service import Service
 
-_DATA_ORDERS = ("restore-points", "snapshot")  # their answers are JSON, and not for people
+_DATA_ORDERS = ("restore-points", "snapshot")  # These return JSON instead of a message.
 
 
 class Organiser:
-    """Gives orders to a run. Every order needs the run key.
+    """Sends admin commands to a run. Every command is signed with the run key.
 
-    All methods raise `Unreachable` if the service does not answer, and `Refused` if it rejects the
-    order. Those that return a string return the service's answer.
+    All methods raise `Unreachable` if the service does not respond, and `Refused` if it rejects the
+    command. Methods that return a string return the service's response.
 
     Args:
         run: The run's directory.
-        services: The host:port of the averaging service. By default, where the host last listened.
+        services: The host:port addresses of the averaging service. Defaults to the addresses that
+            the host last listened on.
 
     Raises:
         ConfigError: The directory has no run or no run key, or no address is known.
@@ -58,15 +59,15 @@ class Organiser:
         return await self._send("revoke", str(subject))
 
     async def close_invite(self, invite_id: str) -> str:
-        """Lets an invite admit no more peers. Those that came with it stay."""
+        """Closes an invite to new peers. Peers that have already joined with it are unaffected."""
         return await self._send("close", invite_id)
 
     async def excuse(self, names: Sequence[str]) -> str:
-        """Lets the rounds go on without these peers, or without all absent ones."""
+        """Lets rounds continue without these peers, or without all absent peers by default."""
         return await self._send("excuse", "/".join(names))
 
     async def allow(self, name: str) -> str:
-        """Lets a peer's deltas count in full, however they compare with the others'."""
+        """Exempts a peer's deltas from being clipped relative to the other peers' deltas."""
         return await self._send("allow", name)
 
     async def stop(self, reason: str) -> str:
@@ -78,10 +79,10 @@ class Organiser:
         return await self._send("resume", "")
 
     async def start_stage(self, plan: Callable[[RunState], StageSpec]) -> str:
-        """Signs and starts the stage that `plan` returns for the run's present state.
+        """Signs and starts the stage that `plan` returns for the run's current state.
 
         Raises:
-            ConfigError: `plan` has raised it, or the stage is too large.
+            ConfigError: `plan` raised this error, or the stage is too large.
         """
         answer = (await self._send("snapshot", "")).encode()
         state = RunState(self._run.manifest())
@@ -92,10 +93,11 @@ class Organiser:
         return await self._send("stage", encode_stage_order(staged))
 
     async def plan_rollback(self, target: int | str, lr_factor: float | None) -> RollbackPlan:
-        """Asks the host what a rollback would do. See `rollback_plan`.
+        """Queries the host and returns a plan for the rollback. See `rollback_plan`.
 
         Args:
-            target: A round, or the peer whose deltas are to go. Only that needs the whole log.
+            target: The round to roll back to, or the peer whose deltas should be discarded. The
+                full log is downloaded only if a peer is given.
             lr_factor: See `log.Rollback`.
         """
         from decentra.runs.reading.reader import open_reader
@@ -109,7 +111,7 @@ class Organiser:
             return plan_rollback((await reader.status()).state, points, target, lr_factor)
 
     async def roll_back(self, plan: RollbackPlan) -> str:
-        """Restores exactly the weights of a plan, however long that takes."""
+        """Restores exactly the weights in `plan`. This call has no timeout."""
         return await self._send("rollback", str(plan.order))
 
     async def _restore_points(self) -> Sequence[RestorePoint]:
@@ -134,7 +136,7 @@ class Organiser:
 
 
 class _OfflineOrganiser(Organiser):
-    """Gives orders to a service that runs in this process, because the run's host does not."""
+    """Sends admin commands to an in-process service, for use when the host is not running."""
 
     def __init__(self, run: RunDir, service: Service) -> None:
         super().__init__(run, [join_address(LOOPBACK, 0)])
@@ -154,10 +156,10 @@ class _OfflineOrganiser(Organiser):
 async def open_organiser(
     run: RunDir, services: Sequence[str] | None = None
 ) -> AsyncIterator[Organiser]:
-    """Yields an `Organiser` that can resume a run or start a stage, also without a running host.
+    """Yields an `Organiser` that can resume a run or start a stage even if no host is running.
 
-    If the run's log is in this folder and no host has it open, the service runs just for this.
-    It takes and raises what `Organiser` does.
+    If the run's log is in this directory and no host has it open, a temporary service is started in
+    this process. The arguments and exceptions are the same as for `Organiser`.
     """
     from decentra.host.service import averaging_service
 
@@ -173,7 +175,7 @@ async def open_organiser(
 
 
 def _try_to_lock(stack: ExitStack, run: RunDir) -> bool:
-    """Locks the host's folder until the stack closes. Returns False if a host has the lock."""
+    """Locks the host's directory until `stack` closes. Returns False if a host holds the lock."""
     try:
         stack.enter_context(locked_dir(run.host))
     except ConfigError:

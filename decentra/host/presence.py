@@ -1,4 +1,4 @@
-"""Reports by name which peers come to a run and leave it. No decision depends on this."""
+"""Reports the names of peers that join or leave a run, for information only."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ class PresenceReporter:
     """Emits "peer-came" and "peer-left" when the set of connected peers changes.
 
     Attributes:
-        events: Gets the events, each with the peer's name and the number of peers afterwards.
-        host: The host's own peer, which is not counted.
+        events: Receives the events. Each includes the peer's name and the resulting number of
+            peers.
+        host: The id of the host's storage peer, which is not counted.
     """
 
     events: EventSink
@@ -28,13 +29,13 @@ class PresenceReporter:
     _names: dict[PeerId, str] = field(default_factory=dict)  # connected peers only
 
     async def run(self, get_peers: Callable[[], Iterable[PeerView]]) -> None:
-        """Follows the peers until it is cancelled."""
+        """Polls the connected peers until the task is cancelled."""
         while True:
             self.update(get_peers())
             await asyncio.sleep(POLL_S)
 
     def update(self, peers: Iterable[PeerView]) -> None:
-        """Reports how these peers differ from those of the last call."""
+        """Emits an event for each peer that has joined or left since the last call."""
         connected = {peer.peer: peer.name for peer in peers if self._takes_part(peer)}
         for peer_id in sorted(self._names.keys() - connected.keys()):
             name = self._names.pop(peer_id)

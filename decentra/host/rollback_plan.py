@@ -1,4 +1,4 @@
-"""Chooses the weights for a rollback, and says what it would discard. No I/O."""
+"""Selects the target weights of a rollback and describes the work it would discard."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ class RollbackPlan:
     """A rollback that the host can carry out.
 
     Attributes:
-        order: For the host.
-        description: Sentences that say what is discarded, and what follows.
+        order: The command to send to the host.
+        description: A user-facing description of the discarded work and of how the run continues.
     """
 
     order: RollbackOrder
@@ -34,14 +34,15 @@ def plan_rollback(
     """Plans a rollback.
 
     Args:
-        state: The run.
-        points: The rounds that its host can go back to.
-        to_round: Go back to exactly this round.
+        state: The state of the run.
+        points: The rounds that the host can restore.
+        to_round: The exact round to roll back to.
         lr_factor: See `log.Rollback`.
 
     Raises:
-        ConfigError: The run has no later round, or cannot use this factor.
-        Refused: The host cannot go there. The message lists the rounds that it can reach.
+        ConfigError: `to_round` is not before the newest round, or the run does not support
+            `lr_factor`.
+        Refused: The host cannot restore that round. The message lists the available rounds.
     """
     if to_round >= state.num_rounds:
         raise ConfigError(
@@ -50,8 +51,8 @@ def plan_rollback(
         )
     if lr_factor is not None and state.manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
-            "--lr-factor: the peers of this run set the learning rate in their own loops. "
-            "Leave it out, and ask them to lower it there"
+            "--lr-factor: the peers of this run set the learning rate in their custom training "
+            "loops. Leave it out, and ask them to lower the learning rate there"
         )
     reachable = {point.round: point.weights for point in points if state.has_round(point)}
     if to_round not in reachable:
@@ -70,16 +71,16 @@ def round_before(
     points: Sequence[RestorePoint],
     peer: str,
 ) -> int:
-    """Returns the newest round without a peer's deltas that the host can go back to.
+    """Returns the newest restorable round that contains none of a peer's deltas.
 
     Args:
-        manifest: The run's rules.
-        entries: Its log.
-        points: The rounds that its host can go back to.
-        peer: NAME or id:ID.
+        manifest: The run's manifest.
+        entries: The run's log entries.
+        points: The rounds that the host can restore.
+        peer: The peer, as NAME or id:ID.
 
     Raises:
-        ConfigError: The log has no delta of this peer.
+        ConfigError: The log contains no delta from this peer.
         Refused: The host has no such round.
     """
     last = history.last_before(entries, peer)
@@ -101,11 +102,11 @@ def _describe(state: RunState, number: int) -> str:
     target = f"round {number}" if number else "its initial weights"
     discarded = range(number + 1, max(number + 1, state.num_rounds) + 1)
     text = (
-        f"This takes the run back to {target}, and discards the work of all peers in "
+        f"This rolls the run back to {target}, and discards the work of all peers in "
         f"{format_rounds(discarded)}."
     )
     if not state.manifest.is_sync:
-        return f"{text} The budget stays spent."
+        return f"{text} The budget already used is not restored."
 
     num_slices = state.manifest.stop.num_slices
     last_round = number - number % num_slices + num_slices

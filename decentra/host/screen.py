@@ -1,6 +1,7 @@
 """Renders the host's events as sentences for the organiser, and keeps the invite on the screen.
 
-The screen is not redrawn, because that would clear the selection of somebody who copies the invite.
+The screen is never redrawn, because that would clear the text selection while the user is copying
+the invite.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ class HostScreen:
     """A structlog renderer for `decentra host` without `--verbose` and `--log-json`.
 
     Args:
-        pull_command: The command that gets the run's model.
-        run_dir: The run's folder, for other commands.
+        pull_command: The command that downloads the run's model.
+        run_dir: The run's directory, which is inserted into suggested commands.
     """
 
     def __init__(self, pull_command: str, run_dir: Path | None = None) -> None:
@@ -43,9 +44,10 @@ class HostScreen:
         set_up_plain_logging(self)
 
     def keep_visible(self, reminder: str) -> None:
-        """Repeats a text that was just printed, whenever it is about to scroll out of view.
+        """Reprints `reminder`, which was just printed, whenever it is about to scroll out of view.
 
-        The text may contain the invite, so it is repeated only if no stream goes to a file.
+        The text may contain the invite, so it is repeated only if both stdout and stderr are
+        terminals.
         """
         if sys.stdout.isatty() and sys.stderr.isatty():
             self._reminder = reminder

@@ -1,6 +1,7 @@
 """Starts the averaging service of a run directory.
 
-This module imports neither torch nor hivemind, so the service listens a second after its start.
+This module imports neither torch nor hivemind, so the service is listening about a second after the
+process starts.
 """
 
 from __future__ import annotations
@@ -32,24 +33,26 @@ from decentra.runtime.system import EventSink, Worker, shell_command
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.log_store import LogStore
 
-# Files in the host's folder.
+# Files in the host's directory.
 IDENTITY_KEY_FILE = "identity.key"
 SERVICE_KEY_FILE = "service.key"
 MANIFEST_FILE = "manifest.json"
 SIGNED_MANIFEST_FILE = "manifest.signed"
 
-MAX_FIRST_GENERATION = 1 << 33  # above any Unix time in seconds, below those in milliseconds
+# Larger than a Unix time in seconds, but smaller than one in milliseconds.
+MAX_FIRST_GENERATION = 1 << 33
 
 
 @dataclass
 class RunningService:
-    """An averaging service that listens.
+    """A running averaging service and its gRPC server.
 
     Attributes:
         service: The coordinator and its log.
-        server: The gRPC server in front of it.
-        port: Where that listens.
-        service_task: The task that runs `service`. It ends only with an error or a later term.
+        server: The gRPC server that exposes `service`.
+        port: The port that the server listens on.
+        service_task: The task that runs `service`. It exits only on an error, or when a later term
+            supersedes this host.
         evaluations: The losses that the peers have reported.
     """
 
@@ -72,8 +75,8 @@ async def averaging_service(
     Args:
         run: The run's directory.
         manifest: Its manifest.
-        listen: The host:port to listen on. Port 0 takes any free one.
-        events: Gets the service's events.
+        listen: The host:port to listen on. Port 0 selects a free port.
+        events: Receives the service's events.
 
     Raises:
         ManifestMismatch: The manifest was edited after the run began.
@@ -128,16 +131,17 @@ def service_identity(
 ) -> ServiceIdentity:
     """Returns the service's keys and credentials.
 
-    If the run key is present, the credentials are signed anew and saved. Later starts can use the
-    saved ones, so the run key need not stay on the host.
+    If the run key is present, the credentials are re-signed and saved. Later starts can use the
+    saved credentials, so the run key does not have to stay on the host.
 
     Args:
         run: The run's directory.
         manifest: Its manifest.
-        generation: That of a take-over, see `Term`. By default the host keeps its own.
+        generation: The host generation to use for a take-over (see `Term`). By default, the host
+            keeps its current generation.
 
     Raises:
-        ConfigError: The run key is the wrong one, or neither it nor saved credentials are there.
+        ConfigError: The run key is wrong, or neither the run key nor saved credentials exist.
     """
     service_key = load_or_create_key(run.host / SERVICE_KEY_FILE)
     folder = Folder(run.host)
@@ -155,17 +159,18 @@ def service_identity(
     if certificate is None or signed_manifest is None or run_public is None:
         raise ConfigError(
             f"{run.root} has neither run.key nor credentials made with it; "
-            "start the host once where run.key is"
+            "start the host once on the machine that has run.key"
         )
     chain = TrustChain(manifest.run_id(), run_public)
     return ServiceIdentity(chain, signed_manifest, certificate, service_key, tls)
 
 
 def _own_generation(run: RunDir, manifest: Manifest) -> int:
-    """Returns the generation in the host's certificate, or that of a host which begins a run.
+    """Returns the generation in the host's certificate, or an initial one if there is none.
 
-    The latter falls with time. So a host that starts from the copy made at `init` is below the one
-    that began the run, and cannot lead its peers back to the initial weights.
+    The initial generation decreases over time. A host that is started from a backup taken at `init`
+    therefore ranks below the host that began the run, and cannot reset the peers to the initial
+    weights.
     """
     trust = TrustChain(manifest.run_id(), run.run_key().public)
     try:
@@ -179,8 +184,8 @@ def _sign_credentials(run: RunDir, manifest: Manifest, certificate: Certificate)
     run_key = run.run_key()
     if folder.read(RUN_PUBLIC_KEY_FILE) not in (None, run_key.public):
         raise ConfigError(
-            f"{run.run_key_file} is not the key this run began with; its invites name another. "
-            "Restore it from your backup"
+            f"{run.run_key_file} is not the key this run began with, so it does not match the "
+            "invites. Restore it from your backup"
         )
     folder.replace(CERTIFICATE_FILE, sign_statement(run_key, manifest.run_id(), certificate))
     folder.replace(SIGNED_MANIFEST_FILE, sign_manifest(run_key, manifest))
@@ -188,7 +193,7 @@ def _sign_credentials(run: RunDir, manifest: Manifest, certificate: Certificate)
 
 
 def _check_manifest_unchanged(run: RunDir, manifest: Manifest) -> None:
-    """Saves a copy of the manifest at the first start, and compares with it at later ones."""
+    """Saves a copy of the manifest on the first start, and checks against it on later starts."""
     folder = Folder(run.host)
     current = manifest.to_bytes()
     original = folder.read(MANIFEST_FILE)

@@ -1,4 +1,8 @@
-"""Turns the organiser's request into the plan of a run's next stage. No I/O."""
+"""Computes a run's next stage from the options of `decentra stage`.
+
+A stage defines the training budget, learning rate schedule and public dataset of an asynchronous
+run from a given round on. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +18,14 @@ from decentra.protocol.run_state import RunState
 
 @dataclass(frozen=True)
 class StageRequest:
-    """The options of `decentra stage`. Whatever is None stays as it is.
+    """The options of `decentra stage`. An option that is None leaves its setting unchanged.
 
     Attributes:
-        is_cooldown: Decay the learning rate over the amount, and then end.
-        is_extension: Add the amount to the remaining budget.
-        num_tokens: The amount in tokens.
-        num_rounds: The amount in rounds.
+        is_cooldown: Whether to decay the learning rate over `num_tokens` or `num_rounds`, and then
+            end the run.
+        is_extension: Whether to add `num_tokens` or `num_rounds` to the remaining budget.
+        num_tokens: The length of the cooldown or extension in tokens.
+        num_rounds: The length of the cooldown or extension in rounds.
         learning_rate: The new peak learning rate.
         lr_floor: The final learning rate, as a fraction of the peak.
         dataset: The new public dataset.
@@ -56,7 +61,7 @@ class StageRequest:
         if not (num_amounts or has_dataset or self.learning_rate or self.lr_floor is not None):
             raise ConfigError(
                 "stage: give --cooldown, --extend, --lr, --lr-floor or --dataset. "
-                "'decentra status' shows the present stage"
+                "'decentra status' shows the current stage"
             )
 
 
@@ -64,12 +69,13 @@ def plan_stage(state: RunState, request: StageRequest, present_lr: float) -> Sta
     """Returns the next stage of a run.
 
     Args:
-        state: The run.
-        request: What is to change.
-        present_lr: The learning rate of the present stage at the run's progress.
+        state: The state of the run.
+        request: The requested changes.
+        present_lr: The learning rate that the current stage's schedule gives at the run's current
+            progress.
 
     Raises:
-        ConfigError: The request does not fit the run.
+        ConfigError: The request is not valid for this run.
     """
     present = state.stage.spec
     if present.number == MAX_STAGES:
@@ -112,7 +118,10 @@ def plan_stage(state: RunState, request: StageRequest, present_lr: float) -> Sta
 
 
 def _extended_decay(state: RunState, stop: StopSpec) -> float:
-    """Returns the fraction of a new budget that decays. No fewer rounds decay than before."""
+    """Returns the fraction of the extended budget in which the learning rate decays.
+
+    The decay phase covers at least as many rounds as it did before the extension.
+    """
     if not state.stages[0].spec.lr_decay:
         return 0.0
     usual = state.manifest.inner.decay_fraction
@@ -141,12 +150,15 @@ def _remaining_budget(state: RunState) -> StopSpec:
 
 
 def _extended_budget(state: RunState, request: StageRequest) -> dict[str, int | None]:
-    """Adds the amount to what is left, which is converted at the run's mean tokens per round."""
+    """Returns the remaining budget plus the requested extension.
+
+    Tokens and rounds are converted using the run's mean number of tokens per round.
+    """
     if state.progress == 1:
         return {"tokens": request.num_tokens, "rounds": request.num_rounds}
     left = _remaining_budget(state)
     if not left.has_budget:
-        raise ConfigError("--extend: the run has no budget; --cooldown gives it an end")
+        raise ConfigError("--extend: the run has no budget; use --cooldown to end it")
     if not (state.num_rounds and state.num_tokens):
         return _extended_before_first_round(left, request)
 

@@ -1,7 +1,8 @@
-"""Prepares a run's folder for a host that continues the run from a peer's state. No network.
+"""Prepares a run directory so that a new host can continue the run from a peer's state.
 
-The peer's folder may be hostile. Its log is verified against the run key, and its blobs against
-their digests. What it lacks, the new host gets from the running peers.
+The peer's directory is untrusted. Its log is verified against the run key, and its blobs against
+their digests. This module does not use the network; the new host later downloads any missing blobs
+from the running peers.
 """
 
 from __future__ import annotations
@@ -32,15 +33,17 @@ from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replic
 
 
 def take_over(run: RunDir, source: Path) -> None:
-    """Gives a folder the run's newest state, and a certificate that replaces all earlier hosts.
+    """Updates `run` to the newest state, and issues a certificate superseding all earlier hosts.
 
     Args:
-        run: Has the run key. It may be a backup, or the folder of a host that was replaced.
-        source: The state directory of a trainer or a storage peer, which may be running, or a copy
-            that such a peer has rescued. Its rounds replace those of a restored host.
+        run: The run directory, which must contain the run key. It may be a backup, or the directory
+            of a host that was replaced.
+        source: The state directory of a trainer or a storage peer (which may be running), or a
+            rescue copy saved by such a peer. Its rounds replace those of a host that was restored
+            from a backup.
 
     Raises:
-        ConfigError: The run key or the peer's state is missing, or they are of different runs.
+        ConfigError: The run key or the peer's state is missing, or they belong to different runs.
         IntegrityError: The peer's log is forged.
     """
     if not run.run_key_file.is_file():
@@ -73,7 +76,8 @@ def take_over(run: RunDir, source: Path) -> None:
             identity = service_identity(run, manifest, generation)
 
             news = host_log.verify(state.entries).entries
-            # A restored host has a later term than the peer, although it lacks the peer's rounds.
+            # A host restored from a backup has a later term than the peer, even though it is
+            # missing the peer's rounds.
             is_fork = not news and not host_log.state.includes_commit(peer_log.state.last_commit)
             if is_fork:  # Running peers have left that history, so they cannot supply updates.
                 state = state.without_unapplied_entries()
@@ -118,8 +122,8 @@ def _manifest_of(run: RunDir, peer: Folder) -> Manifest:
     is_other_run = has_manifest and run.manifest().run_id() != manifest.run_id()
     if is_other_run or peer.read(peer_state.RUN_KEY_FILE) != run.run_key().public:
         raise ConfigError(
-            f"{peer.root} is a peer of another run than that of {run.run_key_file}; "
-            "give the folder of one of this run's peers"
+            f"{peer.root} belongs to another run than {run.run_key_file}; give the folder of one "
+            "of this run's peers"
         )
     return manifest
 
@@ -134,7 +138,7 @@ def _copy_state(peer: Folder, state: ReplicaState, run: RunDir, manifest: Manife
 
 
 def _copy_blobs(source: BlobStore, target: BlobStore, digests: Iterable[Digest]) -> None:
-    """Copies those blobs that the source has undamaged."""
+    """Copies the given blobs, skipping any that are missing or corrupt in `source`."""
     for digest in digests:
         blob = source.read(digest)
         if blob is not None:

@@ -1,8 +1,8 @@
-"""Finds the router of a home network, and has it forward TCP ports (UPnP IGD 1 and 2).
+"""Discovers the router of a home network and sets up TCP port forwarding (UPnP IGD 1 and 2).
 
-async-upnp-client speaks the protocol. Any device in the network may answer, so this module limits
-what that library gets to read: a few small documents, from the address that answered. The caller
-sets the deadline.
+The protocol is implemented by async-upnp-client. Any device on the network can respond to a search,
+so this module restricts the library to reading a few small documents from the address that
+responded. The caller is responsible for the overall timeout.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from decentra.errors import Refused, Unreachable
 from decentra.runtime.transport.reach import Scope, scope_of
 
 SEARCH_TARGET = ("239.255.255.250", 1900)
-MAX_ANSWER_DELAY_S = 1  # devices answer a search after a random time of up to this
+MAX_ANSWER_DELAY_S = 1  # Devices respond to a search after a random delay of up to this.
 SEARCH_S = MAX_ANSWER_DELAY_S + 0.5
 REQUEST_S = 2.0
-LEASE_S = 1200  # a port of a host that was killed closes after this time
+LEASE_S = 1200  # If the host is killed, its port mappings expire after this time.
 MAX_DEVICES = 4
-MAX_DOCUMENTS = 32  # that describe one device
+MAX_DOCUMENTS = 32  # Maximum number of description documents per device.
 MAX_DOCUMENT_BYTES = 256 << 10
 MAX_REASON_CHARS = 120
-DESCRIPTION = "decentra"  # what the router's own page calls the port
+DESCRIPTION = "decentra"  # The label of the port mapping on the router's admin page.
 
 _GATEWAY_TYPE = "urn:schemas-upnp-org:device:InternetGatewayDevice"
 _LOCATION = re.compile(rb"^location:[ \t]*(http://[!-~]{1,200})\s*$", re.IGNORECASE | re.MULTILINE)
-_ONLY_PERMANENT_LEASES = 725  # an error code of the standard
+_ONLY_PERMANENT_LEASES = 725  # An error code defined by the UPnP IGD standard.
 
-# The library's warnings quote what a device has sent.
+# Silence the library's warnings, because they include untrusted text sent by devices.
 logging.getLogger("async_upnp_client").setLevel(logging.CRITICAL)
 
 
@@ -51,13 +51,15 @@ logging.getLogger("async_upnp_client").setLevel(logging.CRITICAL)
 class UpnpRouter:
     """A router that forwards ports to this machine.
 
-    Its methods raise `Refused` if it declines, and `Unreachable` for any other failure.
+    Its methods raise `Refused` if the router rejects a request, and `Unreachable` for any other
+    failure.
 
     Attributes:
-        device_id: Stays the same when the router restarts.
+        device_id: The router's unique id, which is stable across restarts.
         local_host: This machine's address in the router's network.
-        service: The router's connection to the internet.
-        lease_s: How long a port stays open after `forward`; 0 if the router knows no such limit.
+        service: The UPnP service for the router's internet connection.
+        lease_s: How long a port stays open after `forward`, or 0 if the router only supports
+            permanent mappings.
     """
 
     device_id: str
@@ -66,7 +68,7 @@ class UpnpRouter:
     lease_s: int = LEASE_S
 
     async def public_host(self) -> str | None:
-        """Returns the router's IPv4 address on the internet, or None if it has none there."""
+        """Returns the router's public IPv4 address, or None if it has none."""
         with _router_errors():
             answer = await self._call("GetExternalIPAddress")
         try:
@@ -119,13 +121,13 @@ def _router_errors() -> Iterator[None]:
         raise Refused(f"the router refused ({reason})") from None
     except TimeoutError:
         raise Unreachable(f"the router did not answer within {REQUEST_S:g} s") from None
-    except Exception as error:  # malformed documents make the library raise errors of any kind
+    except Exception as error:  # The library raises arbitrary errors on malformed documents.
         reason = _quoted(f"{type(error).__name__}: {error}")
         raise Unreachable(f"the router gave no usable answer ({reason})") from None
 
 
 def _quoted(text: str) -> str:
-    """Returns a device's words as one short line of printable ASCII."""
+    """Returns text sent by a device as one short line of printable ASCII."""
     return re.sub(r"[^ -~]", "?", text[:MAX_REASON_CHARS])
 
 
@@ -140,7 +142,8 @@ async def find_router(local_host: str, target: tuple[str, int] = SEARCH_TARGET) 
         target: Where to send the search.
 
     Raises:
-        Unreachable: There is none. The message has the reason of the last device that answered.
+        Unreachable: No such device was found. The message gives the error from the last device that
+            responded.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + SEARCH_S
@@ -201,7 +204,7 @@ async def _start_search(
 
 
 async def _read_router(location: str, local_host: str) -> UpnpRouter:
-    """Returns the router at a URL. Of several connections, it takes one with a public address."""
+    """Returns the router at a URL, preferring an internet connection with a public address."""
     with _router_errors():
         async with asyncio.timeout(REQUEST_S):
             device = await _read_device(location)
@@ -216,7 +219,7 @@ async def _read_router(location: str, local_host: str) -> UpnpRouter:
         try:
             if await router.public_host() is not None:
                 return router
-        except Refused:  # some routers decline the question for a connection that is not in use
+        except Refused:  # Some routers reject this query for an unused connection.
             continue
     return routers[-1]
 
@@ -232,7 +235,7 @@ async def _read_device(location: str) -> UpnpDevice:
 
 
 class _BoundedRequester(UpnpRequester):
-    """Makes the library's HTTP requests: to one address, without redirects, proxies or zip."""
+    """Sends the library's HTTP requests to one host, without redirects, proxies or compression."""
 
     def __init__(self, router_host: str) -> None:
         self._router_host = router_host

@@ -171,7 +171,7 @@ def test_renewal_follows_a_restart_and_a_new_address_but_not_to_another_router()
     asyncio.run(scenario())
     moved, left_open = reasons
     assert "behind another router" in moved
-    assert "7411 and 7410; it expires by itself" in left_open
+    assert "7411 and 7410; it will expire" in left_open
 
 
 def test_another_router_at_the_same_url_is_asked_neither_to_open_nor_to_close() -> None:

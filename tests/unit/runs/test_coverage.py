@@ -212,7 +212,7 @@ def test_the_host_says_whom_it_awaits_and_what_does_not_fit() -> None:
     guests = Guests(("anna", "ben"))
     assert "in 4 rounds" in describe_budget(RULES)
     assert "2 trainers of any name" in describe_roster(Guests(), RunState(RULES))
-    assert "anna, ben, and whoever" in describe_roster(guests, RunState(RULES))
+    assert "anna, ben, and any other peer" in describe_roster(guests, RunState(RULES))
     assert not roster_warnings(guests, RunState(RULES))
     assert not describe_roster(guests, RunState(manifest()))
 
