@@ -1,1 +1,1 @@
-"""The channel between a trainer and its sidecar: typed messages and shared memory."""
+"""Typed messages and shared memory between a trainer and its sidecar (networking) process."""

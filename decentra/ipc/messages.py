@@ -1,34 +1,35 @@
 """The messages between a trainer and its sidecar, and their framing.
 
-The trainer is the process with the training loop, and its end is `swarm.session.SidecarSession`.
-The sidecar does all networking, and its end is `ipc.trainer_proxy.TrainerProxy`. Messages travel
-over a Unix socket, one line of JSON each. Weights travel through shared memory, which has one fp32
-vector for each fragment. The trainer reads its messages only between two optimizer steps.
+The trainer is the process that runs the training loop, and its endpoint is
+`swarm.session.SidecarSession`. The sidecar is the process that does all networking, and its
+endpoint is `ipc.trainer_proxy.TrainerProxy`. Messages are sent over a Unix socket, as one line of
+JSON each. Weights are passed through shared memory, which holds one fp32 vector for each fragment
+(a part of the model). The trainer reads its messages only between two optimizer steps.
 
     trainer                              sidecar
 
     Start
-                        <- FilesFetched      only a forked sidecar; the trainer builds its model
+                        <- FilesFetched      forked sidecar only; the trainer then builds its model
     TrainerHello     ->                      the sidecar checks the model against the run
                         <- RunLayout
     FrozenCompared   ->
-                        <- FrozenFetched     only if the model lacks tensors that the run stores
+                        <- FrozenFetched     only if the trainer needs the run's frozen tensors
                         <- ForeignTensors    again whenever the peer's experts change
                         <- TransferRequest   "load" the run's weights
     RequestServed    ->
-                        <- Pace              again whenever the run's clock changes
+                        <- Pace              again whenever the run's progress changes
                         <- StartTraining
 
     Training, in any order
     StepReport       ->                      after a step, at most 50 times a second
-                        <- RunMetrics        every round and every second, while the host answers
+                        <- RunMetrics        every round and every second, if the host is reachable
                         <- StepLimit
                         <- RunStages         only in a run with a public dataset
                         <- ShardGrant        only if the reports have `shards`
                         <- TransferRequest   "snapshot" for a delta, "shift" by an update
     RequestServed    ->
     SpareMemory      ->                      every few seconds
-                        <- HoldSteps         around transfers that lack the memory to wait
+                        <- HoldSteps         pauses training during transfers if memory is low
                         <- ReleaseSteps
     StepsOverflow    ->                      then the trainer waits for a new StepLimit
                         <- ForgetLosses      after a rollback
@@ -36,7 +37,7 @@ vector for each fragment. The trainer reads its messages only between two optimi
 
     Evaluation
     EvaluationWanted ->
-                        <- EvaluationRequest the trainer swaps, evaluates, and swaps back
+                        <- EvaluationRequest the trainer swaps weights, evaluates, and swaps back
     RequestServed    ->
 
     End
@@ -47,9 +48,9 @@ vector for each fragment. The trainer reads its messages only between two optimi
     RequestServed    ->
                         <- SidecarEnded      also at any earlier time, after an error
 
-A fragment's vector belongs to the trainer from the request that names it until the answer. At all
-other times it belongs to the sidecar. If the sidecar is killed, the trainer starts a new one and
-begins again with `TrainerHello`.
+The trainer owns a fragment's vector from the time a request lists that fragment until it responds.
+At all other times, the sidecar owns the vector. If the sidecar is killed, the trainer starts a new
+one and restarts the protocol with `TrainerHello`.
 """
 
 from __future__ import annotations
@@ -80,22 +81,23 @@ HexBytes = Annotated[bytes, BeforeValidator(bytes.fromhex)]
 
 @dataclass(frozen=True)
 class StepReport:
-    """The trainer's totals since it began, which may be before this sidecar started.
+    """The trainer's cumulative statistics, including any from before this sidecar started.
 
     Attributes:
-        num_steps: Optimizer steps.
-        num_tokens: Tokens, or examples, that these steps trained on.
+        num_steps: The number of optimizer steps.
+        num_tokens: The number of tokens (or examples) processed in these steps.
         expert_tokens: Tokens routed to each expert. Empty if the trainer does not count them.
         loss: The newest training loss.
         held_out_loss: The held-out loss of the run's weights when they were last evaluated.
         initial_held_out_loss: The held-out loss of the weights that the run began with.
         held_out_round: The round of the weights that were evaluated last.
-        held_out_weights: Their digest.
-        stats: Further figures for people.
-        total_steps: The steps of all its epochs, in a sync run.
-        has_own_end: It will leave without waiting for the others.
-        max_held_experts: The most experts that its memory holds, if it knows that.
-        shards: How far it has read the run's dataset; None if it does not read it.
+        held_out_weights: The digest of those weights.
+        stats: Additional statistics for display.
+        total_steps: The trainer's total number of steps over all epochs, in a synchronous run.
+        has_own_end: Whether the trainer will leave without waiting for the other peers.
+        max_held_experts: The maximum number of experts that fit in the trainer's memory, if known.
+        shards: The trainer's position in the run's public dataset, or None if it does not read that
+            dataset.
     """
 
     TAG: ClassVar[str] = "steps"
@@ -119,9 +121,10 @@ class TrainerHello:
     """Describes the trainer's model.
 
     Attributes:
-        model: Its tensors.
-        report: What the trainer has trained beside earlier sidecars.
-        packed_bits: The bits of each matrix that the sidecar is to pack while it is frozen.
+        model: A description of the model's tensors.
+        report: The progress that the trainer made with earlier sidecars.
+        packed_bits: The bit width of each matrix that the sidecar should pack while the matrix is
+            frozen.
     """
 
     TAG: ClassVar[str] = "hello"
@@ -132,7 +135,7 @@ class TrainerHello:
 
 @dataclass(frozen=True)
 class FrozenCompared:
-    """Answers `RunLayout`: whether the trainer needs the run's file of frozen tensors."""
+    """The response to `RunLayout`. States whether the trainer needs the frozen tensor file."""
 
     TAG: ClassVar[str] = "compared"
     needs_file: bool
@@ -140,10 +143,11 @@ class FrozenCompared:
 
 @dataclass(frozen=True)
 class SpareMemory:
-    """The host memory that is free at the peak of a step.
+    """Reports the CPU memory that is free at the peak of a training step.
 
     Attributes:
-        num_bytes: None if steps take an accelerator's memory, so that holding them frees none.
+        num_bytes: The free memory, or None if steps use accelerator memory, in which case pausing
+            them frees no CPU memory.
     """
 
     TAG: ClassVar[str] = "spare"
@@ -152,11 +156,11 @@ class SpareMemory:
 
 @dataclass(frozen=True)
 class RequestServed:
-    """Answers a `TransferRequest` or an `EvaluationRequest`, and gives its vectors back.
+    """The response to a `TransferRequest` or `EvaluationRequest`, which releases its vectors.
 
     Attributes:
         number: The number of the request.
-        report: The totals at the moment of the transfer.
+        report: The trainer's statistics at the time of the transfer.
     """
 
     TAG: ClassVar[str] = "served"
@@ -166,28 +170,31 @@ class RequestServed:
 
 @dataclass(frozen=True)
 class EvaluationWanted:
-    """The trainer waits for an `EvaluationRequest`."""
+    """Signals that the trainer is waiting for an `EvaluationRequest`."""
 
     TAG: ClassVar[str] = "evaluation-wanted"
 
 
 @dataclass(frozen=True)
 class StepsOverflow:
-    """The gradients overflow at every loss scale. The trainer waits for the next `StepLimit`."""
+    """Signals that gradients overflow at every loss scale.
+
+    The trainer then waits for the next `StepLimit`.
+    """
 
     TAG: ClassVar[str] = "overflow"
 
 
 @dataclass(frozen=True)
 class LossesForgotten:
-    """Answers `ForgetLosses`. Later reports contain only new measurements."""
+    """The response to `ForgetLosses`. Later reports contain only new measurements."""
 
     TAG: ClassVar[str] = "forgotten"
 
 
 @dataclass(frozen=True)
 class TrainerFinished:
-    """No further step follows. The trainer serves requests until `SidecarEnded`."""
+    """Signals that training is done. The trainer still serves requests until `SidecarEnded`."""
 
     TAG: ClassVar[str] = "finished"
     waits_for_others: bool
@@ -198,7 +205,7 @@ class TrainerFinished:
 
 @dataclass(frozen=True)
 class FilesFetched:
-    """The run's manifest and model files are in the local cache. See also `RunStages`."""
+    """Signals that the run's manifest and model files are cached locally. See also `RunStages`."""
 
     TAG: ClassVar[str] = "files"
     plans: tuple[HexBytes, ...] = ()
@@ -206,7 +213,7 @@ class FilesFetched:
 
 @dataclass(frozen=True)
 class RunStages:
-    """The encoded plans of the stages after the manifest's, in a run with a public dataset."""
+    """The encoded plans of all stages after the first, in a run with a public dataset."""
 
     TAG: ClassVar[str] = "stages"
     plans: tuple[HexBytes, ...]
@@ -214,7 +221,7 @@ class RunStages:
 
 @dataclass(frozen=True)
 class RunLayout:
-    """The run's tensors. The shared memory holds the vectors of its fragments, in their order."""
+    """Describes the run's tensors. The shared memory holds one vector per fragment, in order."""
 
     TAG: ClassVar[str] = "layout"
     fragments: tuple[Fragment, ...]
@@ -224,7 +231,7 @@ class RunLayout:
 
 @dataclass(frozen=True)
 class FrozenFetched:
-    """The run's file of frozen tensors is at this path."""
+    """Gives the local path of the downloaded file with the run's frozen tensors."""
 
     TAG: ClassVar[str] = "frozen"
     path: str
@@ -232,7 +239,10 @@ class FrozenFetched:
 
 @dataclass(frozen=True)
 class ForeignTensors:
-    """Names what only other peers train. Any other tensor is trained from its next load on."""
+    """Lists the tensors and fragments that only other peers train.
+
+    Any tensor that is not listed becomes trainable the next time it is loaded.
+    """
 
     TAG: ClassVar[str] = "foreign"
     names: tuple[str, ...]
@@ -241,7 +251,10 @@ class ForeignTensors:
 
 @dataclass(frozen=True)
 class StartTraining:
-    """The model holds the run's weights. `Swarm` has properties for both fields."""
+    """Signals that the run's weights are loaded and training can start.
+
+    `Swarm` exposes both fields as properties.
+    """
 
     TAG: ClassVar[str] = "start"
     seed: int
@@ -259,9 +272,9 @@ class TransferRequest:
 
 @dataclass(frozen=True)
 class EvaluationRequest:
-    """These vectors hold the run's weights of `round`, whose digest is `weights`.
+    """Asks the trainer to evaluate the run's weights, and to respond when it is done.
 
-    The trainer answers after evaluating.
+    The vectors of `fragments` hold the weights of `round`, and `weights` is their digest.
     """
 
     TAG: ClassVar[str] = "evaluate"
@@ -281,19 +294,24 @@ class RunMetrics:
 
 @dataclass(frozen=True)
 class Pace:
-    """The run's progress, and where the trainer is in its epochs.
+    """The run's progress and the trainer's position within its epochs.
 
     Attributes:
         clock: The run's progress.
-        budget_epochs: The manifest's `stop.epochs`. Only a sync run has them.
-        step_offset: Added to the trainer's count of steps, it gives its next step in the run.
-        slice_start: The step with which its slice begins; None if it has had none.
-        num_missed_steps: Its steps before that slice, in the rounds that closed without it.
-        num_rounds: The run's rounds so far.
-        weights_to_validate: The digest of the run's weights, while all peers are to validate them.
-        end_reason: Why the run stops, if it waits for this trainer's last score.
+        budget_epochs: The manifest's `stop.epochs`. Only set in a synchronous run.
+        step_offset: The offset to add to the trainer's step count to get its next step in the run.
+        slice_start: The first step of the trainer's slice (its local steps for one round), or None
+            if it has not had a slice yet.
+        num_missed_steps: The number of steps before that slice that belong to rounds the trainer
+            missed.
+        num_rounds: The number of rounds that the run has completed.
+        weights_to_validate: The digest of the run's weights, if all peers should currently validate
+            them.
+        end_reason: The reason why the run is stopping. Set while the run waits for this trainer's
+            final validation loss.
         lr_factor: See `Swarm.lr_factor`.
-        stage_lr_factor: After the first stage: the present learning rate over the manifest's.
+        stage_lr_factor: The ratio of the current learning rate to the one in the manifest. Only set
+            after the first stage.
     """
 
     TAG: ClassVar[str] = "pace"
@@ -312,7 +330,7 @@ class Pace:
 
 @dataclass(frozen=True)
 class StepLimit:
-    """After `max_steps` steps the trainer waits for a higher limit. None lifts the limit."""
+    """Pauses the trainer after `max_steps` steps until the limit is raised. None means no limit."""
 
     TAG: ClassVar[str] = "limit"
     max_steps: int | None
@@ -320,28 +338,28 @@ class StepLimit:
 
 @dataclass(frozen=True)
 class ForgetLosses:
-    """The run has discarded the weights on which the trainer measured its losses."""
+    """Asks the trainer to drop its losses, because they were measured on discarded weights."""
 
     TAG: ClassVar[str] = "forget"
 
 
 @dataclass(frozen=True)
 class HoldSteps:
-    """No step until `ReleaseSteps`: the vectors need the memory that a step would take."""
+    """Pauses training until `ReleaseSteps`, because the vectors need the memory that steps use."""
 
     TAG: ClassVar[str] = "hold"
 
 
 @dataclass(frozen=True)
 class ReleaseSteps:
-    """Ends `HoldSteps`."""
+    """Resumes training after `HoldSteps`."""
 
     TAG: ClassVar[str] = "release"
 
 
 @dataclass(frozen=True)
 class FinalWeights:
-    """The run's last weights of these fragments follow, and then stay in the shared memory."""
+    """Announces the transfer of these fragments' final weights, which stay in shared memory."""
 
     TAG: ClassVar[str] = "final"
     fragments: tuple[FragmentId, ...]
@@ -354,8 +372,9 @@ class SidecarEnded:
     Attributes:
         reason: Why the peer left the run, or why it could not take part.
         exit_code: The exit code of the error. It has no meaning if there is a `result`.
-        result: What the peer contributed. Empty after an error.
-        is_training_error: The training itself has failed, so the loop must raise an error.
+        result: A summary of the peer's contribution. Empty after an error.
+        is_training_error: Whether training itself failed, in which case the loop must raise an
+            error.
     """
 
     TAG: ClassVar[str] = "ended"
@@ -377,14 +396,14 @@ class SidecarEnded:
 
 @dataclass(frozen=True)
 class SidecarGone:
-    """The sidecar closed its socket without a last message."""
+    """Signals that the sidecar closed its socket without sending `SidecarEnded`."""
 
     TAG: ClassVar[str] = "gone"
 
 
 @dataclass(frozen=True)
 class StopCalled:
-    """The user called `Swarm.stop`."""
+    """Signals that the user called `Swarm.stop`."""
 
     TAG: ClassVar[str] = "stop"
     reason: str
@@ -430,33 +449,34 @@ _TRAINER_EVENTS = classes_by_tag(*get_args(TrainerEvent))
 def encode_line(message: TrainerMessage | TrainerEvent) -> bytes:
     """Returns the message's tag, a space, its fields as JSON, and a line feed.
 
-    This differs from `serialization.pack`, whose parser is made for strangers: it refuses NaN and
-    replaces unprintable characters. Here a diverged loss and a path must arrive as they are.
+    `serialization.pack` is not used, because its parser is designed for untrusted input: it rejects
+    NaN and replaces unprintable characters. Here, diverged losses and file paths must arrive
+    unchanged.
     """
     body = json.dumps(message, default=_to_json, separators=(",", ":"))
     return f"{message.TAG} {body}\n".encode()
 
 
 def decode_trainer_message(line: bytes) -> TrainerMessage:
-    """Parses a line from the trainer. Raises ValueError if it is no such message."""
+    """Parses a line from the trainer. Raises ValueError if it is not a valid trainer message."""
     message: TrainerMessage = _decode(line, _TRAINER_MESSAGES)
     return message
 
 
 def decode_sidecar_message(line: bytes) -> SidecarMessage:
-    """Parses a line from the sidecar. Raises ValueError if it is no such message."""
+    """Parses a line from the sidecar. Raises ValueError if it is not a valid sidecar message."""
     message: SidecarMessage = _decode(line, _SIDECAR_MESSAGES)
     return message
 
 
 def decode_trainer_event(line: bytes) -> TrainerEvent:
-    """Parses a line from rank 0. Raises ValueError if it is no such event."""
+    """Parses a line from rank 0. Raises ValueError if it is not a valid event."""
     event: TrainerEvent = _decode(line, _TRAINER_EVENTS)
     return event
 
 
 def send_to_trainer(socket_fd: int, message: SidecarMessage) -> None:
-    """Sends one message before or after the life of the `TrainerProxy`. The socket stays open."""
+    """Sends one message while no `TrainerProxy` exists, and leaves the socket open."""
     with socket.socket(fileno=os.dup(socket_fd)) as connection:
         connection.sendall(encode_line(message))
 

@@ -1,4 +1,4 @@
-"""Checks that the model in a trainer's hello is the model of the run. No I/O."""
+"""Checks that the model that a trainer describes to its sidecar matches the run's model."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from decentra.runtime.units import format_some
 
 MAX_NAMED_TENSORS = 5  # in an error message
 MAX_NAMED_SETTINGS = 5
-MAX_SETTING_CHARS = 200  # an error message cuts longer values
-# Samples are bf16. If an fp32 model is loaded as fp16, one value in 16 is rounded the other way.
+MAX_SETTING_CHARS = 200  # Longer values are truncated in error messages.
+# Samples are bf16. If an fp32 model is loaded as fp16, one value in 16 rounds differently.
 MIN_EQUAL_VALUES = 0.75  # the fraction of a sample that has to agree
 MIN_EQUAL_MATRICES = 0.9
-# Squared error over squared values. It is 0.01 to 0.02 in 4 bits, and 2 for another model.
+# Relative squared error. It is 0.01 to 0.02 with 4-bit quantization, and 2 for an unrelated model.
 MAX_QUANTIZATION_ERROR = 0.1
 FP16_UNDERFLOW_ERROR = 1e-12  # the squared error of a sample that is too small for fp16
 OTHER_ADAPTER = (
-    "this run's LoRA adapter has another rank, alpha or layers than yours: "
-    "decentra.train.fetch_run(INVITE).adapted(model) puts it on your model"
+    "this run's LoRA adapter differs from yours in its rank, alpha or layers: "
+    "decentra.train.fetch_run(INVITE).adapted(model) adds the run's adapter to your model"
 )
 
 
@@ -36,15 +36,17 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True)
 class ModelDescription:
-    """The tensors of a trainer's model, by the roles that the model itself proposes.
+    """The tensors of a trainer's model, grouped by the roles that the trainer proposes for them.
 
     Attributes:
-        parameters: The shapes of the parameters that it offers to share.
-        buffers: Those of its float buffers. The run may share them.
-        frozen: Those of its frozen tensors; None for one that cannot be loaded, as if quantised.
-        personal: The names of the tensors that this peer keeps.
-        samples: From `models.sharing.shared.frozen_samples`.
-        meaning: From `models.hf.meaning.meaning_of_weights`.
+        parameters: The shapes of the parameters that the trainer can share.
+        buffers: The shapes of the floating-point buffers, which the run may share.
+        frozen: The shapes of the frozen tensors. The shape is None if a tensor cannot be loaded,
+            for example because it is quantised.
+        personal: The names of the tensors that stay local to this peer.
+        samples: Sampled values of the frozen tensors, from `models.sharing.shared.frozen_samples`.
+        meaning: The settings that affect how the weights are interpreted, from
+            `models.hf.meaning.meaning_of_weights`.
     """
 
     parameters: dict[str, Shape]
@@ -61,7 +63,8 @@ def describe_tensors(model: nn.Module, roles: Roles) -> ModelDescription:
     for name, entry in roles.frozen.items():
         frozen[name] = entry.shape if has_plain_values(entry.tensor) else None
     samples = frozen_samples(model, {**roles.shared, **roles.personal})
-    # A tied matrix has its role under its first name, so only that can be loaded from the run.
+    # A tied matrix is assigned a role under its first name, so it can be loaded from the run only
+    # under that name.
     sampled_names = {*frozen, LORA_SCALE}
     return ModelDescription(
         parameters={name: entry.shape for name, entry in roles.parameters.items()},
@@ -74,19 +77,19 @@ def describe_tensors(model: nn.Module, roles: Roles) -> ModelDescription:
 
 
 def check_model(model: ModelDescription, layout: Layout) -> None:
-    """Checks that a trainer has the run's tensors, apart from personal ones, and its base model.
+    """Checks that a trainer's non-personal tensors and base model match those of the run.
 
     Raises:
-        ManifestMismatch: The models differ. The message names some of the tensors.
-        ConfigError: The trainer has its own LoRA adapter instead of the run's, keeps a parameter
-            that the run shares, or has a setting that gives the weights another meaning.
+        ManifestMismatch: The models differ. The message lists some of the mismatched tensors.
+        ConfigError: The trainer uses a different LoRA adapter than the run, marks a shared
+            parameter as personal, or has a setting that changes how the weights are interpreted.
     """
     ours, theirs = _shapes_to_compare(model, layout)
     kept_parameters = sorted(theirs.keys() & set(model.personal))
     if kept_parameters:
         raise ConfigError(
             f"this run shares {', '.join(kept_parameters[:MAX_NAMED_TENSORS])}, which this peer "
-            "keeps. Only the organiser can make a trained parameter personal, with "
+            "keeps local. Only the organiser can make a trained parameter personal, with "
             "Swarm.create(..., personal=...); leave it out of personal=, or add it to parameters="
         )
     _check_shapes(ours, theirs)
@@ -96,7 +99,7 @@ def check_model(model: ModelDescription, layout: Layout) -> None:
 
 
 def _check_meaning(ours: Mapping[str, str], layout: Layout) -> None:
-    """Checks that the run's weights mean the same in a trainer's model as in the run's.
+    """Checks that the trainer's model and the run agree on how the weights are interpreted.
 
     A key that only one side has is not compared, since versions of a library add and remove keys.
 
@@ -117,14 +120,14 @@ def _check_meaning(ours: Mapping[str, str], layout: Layout) -> None:
     listed = format_some(differences, MAX_NAMED_SETTINGS, "; ")
     printable = "".join(char if char.isprintable() else " " for char in listed)
     raise ConfigError(
-        f"your model's configuration gives the run's weights another meaning: {printable}. "
-        "Build your model with the run's values; if labels differ, also number those of your "
-        "rows as the run does"
+        f"your model's configuration is incompatible with the run's weights: {printable}. Build "
+        "your model with the run's values; if labels differ, also use the run's label ids in your "
+        "dataset"
     )
 
 
 def _differing_parts(ours: str, theirs: str) -> tuple[str, str]:
-    """Cuts two long values, such as tables of labels, to the place where they first differ."""
+    """Truncates two long values, such as label tables, around their first difference."""
     pairs = enumerate(zip(ours, theirs, strict=False))
     first_difference = next((index for index, (our, their) in pairs if our != their), 0)
     start = max(0, first_difference - MAX_SETTING_CHARS // 2)
@@ -139,7 +142,7 @@ def _differing_parts(ours: str, theirs: str) -> tuple[str, str]:
 def _shapes_to_compare(
     model: ModelDescription, layout: Layout
 ) -> tuple[dict[str, Shape], dict[str, Shape]]:
-    """Returns the model's and the run's shapes of all that is shared, or loaded from the run."""
+    """Returns the model's and the run's shapes of all tensors shared or loaded from the run."""
     run_personal = layout.unshared.personal_among(model.parameters)
     ours = {name: shape for name, shape in model.parameters.items() if name not in run_personal}
     theirs = {}
@@ -159,7 +162,8 @@ def _shapes_to_compare(
         our_shape = loadable.get(stored.name)
         if our_shape is not None:
             ours[stored.name] = our_shape
-        if our_shape is not None or stored.name not in loadable:  # else its sample is compared
+        # Otherwise, the tensor is compared by its sample.
+        if our_shape is not None or stored.name not in loadable:
             theirs[stored.name] = stored.shape
     return ours, theirs
 
@@ -212,8 +216,8 @@ def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> Non
     if unrelated:
         raise ConfigError(
             f"these frozen weights are not the run's: {', '.join(unrelated[:MAX_NAMED_TENSORS])}. "
-            "A layer that the checkpoint lacks is random in each process. Load the organiser's "
-            "weights for it, or create a run that trains it"
+            "A layer that is missing from the checkpoint is initialised randomly in each process. "
+            "Load the organiser's weights for it, or create a run that trains it"
         )
 
 

@@ -1,6 +1,8 @@
-"""The memory that a trainer and its sidecar share: one fp32 vector for each fragment.
+"""The shared memory that transfers weights between a trainer and its sidecar process.
 
-Shapes: M elements of the model, N of a fragment.
+It holds one fp32 vector for each fragment (a part of the model).
+
+Shape suffixes: M is the number of elements in the model, and N the number in a fragment.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ def create_memory() -> int:
 
 
 def allocate_memory(memory_fd: int, num_elements: int) -> Tensor:
-    """Gives the memory its size, closes the descriptor, and returns the memory as fp32 [M]."""
+    """Resizes and maps the memory, closes the descriptor, and returns an fp32 [M] tensor."""
     return torch.frombuffer(_map_and_close(memory_fd, num_elements), dtype=torch.float32)
 
 
@@ -45,20 +47,22 @@ def _map_and_close(memory_fd: int, num_elements: int) -> mmap.mmap:
 
 @dataclass(frozen=True)
 class _DeferredPut:
-    """Values that arrived for a fragment while the trainer had its vector."""
+    """Values that arrived for a fragment while its vector was lent to the trainer."""
 
     transfer: Transfer
     values_N: Tensor
 
 
 class SharedMemory:
-    """The sidecar's view of the shared memory. It is thread-safe.
+    """The sidecar's thread-safe view of the shared memory.
 
-    A vector is *lent* to the trainer from a request until the answer. A reservation is a further
-    loan. Values that are put meanwhile wait in private memory, until the last loan has ended.
+    A vector is *lent* to the trainer from the time a request is sent until the response arrives. A
+    reservation counts as an additional loan. Values that `put` receives for a lent vector are
+    buffered in private memory until all loans have ended.
 
-    A vector is either *kept* in memory, or its pages go back to the system after each use. Fresh
-    pages cost the trainer about twenty times as much as the copy into them. At first all are kept.
+    A vector is either *kept* (resident in memory) or transient, in which case its pages are
+    released to the operating system after each use. Faulting in new pages takes the trainer about
+    twenty times as long as copying data into them. Initially, all vectors are kept.
     """
 
     def __init__(self, memory_fd: int, layout: Layout) -> None:
@@ -68,7 +72,7 @@ class SharedMemory:
         ids = [fragment.id for fragment in layout.fragments]
         self._vectors = dict(zip(ids, vectors, strict=True))
         self._transient: frozenset[FragmentId] = frozenset()  # the vectors that are not kept
-        self._lent: Counter[FragmentId] = Counter()  # the open loans of each vector
+        self._lent: Counter[FragmentId] = Counter()  # The number of open loans per vector.
         # Vectors with values that the trainer has not been asked to apply yet.
         self._pending: dict[FragmentId, Transfer] = {}
         self._deferred: dict[FragmentId, _DeferredPut] = {}
@@ -82,7 +86,7 @@ class SharedMemory:
             return sum(len(self._vectors[fragment]) for fragment in (*in_use, *self._deferred))
 
     def keep_only(self, fragments: Collection[FragmentId]) -> None:
-        """Keeps these vectors in memory from now on, and no others."""
+        """Keeps only these vectors resident in memory, and makes all others transient."""
         with self._lock:
             were_transient = self._transient
             self._transient = frozenset(self._vectors.keys() - fragments)
@@ -92,10 +96,10 @@ class SharedMemory:
         """Stores values that the trainer applies after the next `lend`.
 
         Args:
-            transfer: "load" replaces the live weights, and all that was put before. So does
-                "load-packed". "shift" adds to them.
+            transfer: "load" and "load-packed" replace the live weights and any pending values.
+                "shift" adds to them.
             fragment: The fragment whose weights change.
-            values_N: fp32 [N], or fewer if they are packed. They are copied.
+            values_N: The values to copy, fp32 [N]. Packed values have fewer elements.
         """
         with self._lock:
             if fragment in self._lent:
@@ -115,7 +119,7 @@ class SharedMemory:
             self._deferred[fragment] = _DeferredPut(earlier.transfer, earlier.values_N + values_N)
 
     def lend(self) -> dict[FragmentId, Transfer]:
-        """Lends all vectors with pending values, and returns what the trainer must do with them."""
+        """Lends all vectors with pending values, and returns the transfer type of each."""
         with self._lock:
             transfers = self._pending
             self._pending = {}
@@ -123,7 +127,7 @@ class SharedMemory:
             return transfers
 
     def reserve(self, fragments: Collection[FragmentId]) -> None:
-        """Lends vectors for a snapshot or an evaluation, also those that are lent already."""
+        """Lends vectors for a snapshot or an evaluation, even if they are already lent."""
         with self._lock:
             self._lent.update(fragments)
 
@@ -132,13 +136,16 @@ class SharedMemory:
         self._vectors[fragment].copy_(values_N)
 
     def shift_snapshot(self, fragment: FragmentId, values_N: Tensor) -> None:
-        """Like `put` of a shift, for a snapshot that is no longer needed. It takes no memory."""
+        """Stores a "shift" by overwriting a snapshot that is no longer needed.
+
+        Unlike `put` on a reserved vector, this allocates no additional memory.
+        """
         with self._lock:
             self._vectors[fragment].copy_(values_N)
             self._pending[fragment] = "shift"
 
     def take_back(self, fragments: Collection[FragmentId]) -> None:
-        """Ends one loan of each of these vectors, and puts the values that were deferred."""
+        """Ends one loan of each of these vectors, and stores deferred values if no loan remains."""
         with self._lock:
             self._lent -= Counter(fragments)
             for fragment in (self._deferred.keys() & fragments) - self._lent.keys():
@@ -147,7 +154,7 @@ class SharedMemory:
             self._free_unused(self._transient.intersection(fragments))
 
     def _free_unused(self, fragments: frozenset[FragmentId]) -> None:
-        """Gives back the pages of these vectors, except those that a neighbour has a part of."""
+        """Releases the pages of idle vectors, except for pages shared with an adjacent vector."""
         if sys.platform != "linux":
             return
         for fragment in fragments - self._lent.keys() - self._pending.keys():
@@ -161,7 +168,10 @@ class SharedMemory:
                 )
 
     def live(self, fragment: FragmentId) -> Tensor:
-        """Returns a snapshot with all that was put since its reservation, fp32 [N], read-only."""
+        """Returns a snapshot including all values stored since its reservation.
+
+        The result is fp32 [N] and must not be modified.
+        """
         deferred = self._deferred.get(fragment)
         if deferred is None:
             return self._vectors[fragment]

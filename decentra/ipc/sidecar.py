@@ -1,8 +1,8 @@
-"""Starts the sidecar process, and gives the trainer a handle to it.
+"""Starts the sidecar (the process that handles a trainer's networking), and provides its handle.
 
-`decentra.Swarm` spawns `decentra join --attach` as its sidecar. `decentra join` forks one instead,
-which shares the memory of torch with the trainer. Either way the sidecar inherits two descriptors:
-a socket and the shared memory.
+`decentra.Swarm` spawns `decentra join --attach` as its sidecar. `decentra join` forks its sidecar
+instead, so that both processes share the memory used by the torch library. In both cases, the
+sidecar inherits two file descriptors: a socket and the shared memory.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from decentra.ipc.shared_memory import allocate_memory, create_memory
 from decentra.protocol.auth.invite import is_invite
 from decentra.runtime.system import count_oom_kills
 
-DEFAULT_NAME = "peer"  # stands for the name of the user or the machine
+DEFAULT_NAME = "peer"  # A placeholder for the name of the user or the machine.
 ABORT_TIMEOUT_S = 5.0  # for a sidecar whose trainer has failed
 EXIT_POLL_S = 0.02
 RECEIVE_BYTES = 1 << 16
@@ -82,11 +82,12 @@ class SidecarProcess:
 
     Args:
         connection: The trainer's end of the socket.
-        memory_fd: The shared memory, which has no size until `map_memory`.
+        memory_fd: The file descriptor of the shared memory, which is empty until `map_memory` is
+            called.
         process: The process that `close` waits for, if there is one.
 
     Attributes:
-        is_used: Whether a training loop has taken it. A sidecar serves only one loop.
+        is_used: Whether a training loop has claimed this sidecar. A sidecar serves only one loop.
     """
 
     def __init__(
@@ -112,14 +113,14 @@ class SidecarProcess:
         return allocate_memory(self._memory_fd, num_elements)
 
     def send(self, message: TrainerMessage) -> None:
-        """Sends a message. If the sidecar is gone, the next `receive` says so."""
+        """Sends a message. If the sidecar has exited, the next `receive` reports that."""
         with suppress(OSError):
             self._connection.sendall(encode_line(message))
 
     def receive(self, timeout_s: float | None = 0.0) -> SidecarMessage | SidecarGone | None:
         """Returns the next message, or None after `timeout_s`. A timeout of None waits forever."""
-        if self._is_closed:  # by `launch_sidecar`, for another `Swarm`
-            return SidecarEnded("this peer began again in the same process")
+        if self._is_closed:  # `launch_sidecar` closed it on behalf of another `Swarm`.
+            return SidecarEnded("this peer was restarted in the same process")
         timeout_ms = None if timeout_s is None else 1000 * timeout_s
         while not self._lines:
             if not self._poll.poll(timeout_ms):
@@ -144,21 +145,24 @@ class SidecarProcess:
         """Waits until a forked sidecar has fetched the run's files, and returns its message.
 
         Raises:
-            DecentraError: The sidecar ended instead.
+            DecentraError: The sidecar exited before it fetched the files.
         """
         message = self.receive(timeout_s=None)
         if isinstance(message, SidecarEnded):
             raise message.as_error()
         if not isinstance(message, FilesFetched):
-            raise DecentraError("the process that exchanges weights ended; its output says why")
+            raise DecentraError(
+                "the process that exchanges weights ended; see its output for the reason"
+            )
         return message
 
     def close(self, timeout_s: float | None = 0.0) -> None:
         """Closes the socket, which makes the sidecar leave the run.
 
         Args:
-            timeout_s: How long to wait for the process before it is killed. With 0 it is left to
-                exit by itself. With None it has all the time that it needs to save its state.
+            timeout_s: How long to wait for the process to exit before killing it. With 0, the
+                process is neither awaited nor killed. With None, it may take as long as it needs to
+                save its state.
         """
         if not self._is_closed:
             self._is_closed = True
@@ -174,22 +178,22 @@ class SidecarProcess:
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(timeout_s)
         finally:
-            self._process.kill()  # unless it has exited; Ctrl-C also ends the wait
+            self._process.kill()  # No-op if it has exited. This also runs after Ctrl-C.
 
 
 def launch_sidecar(
     invite: str, name: str, num_experts: int | None, options: SidecarOptions
 ) -> SidecarProcess:
-    """Returns a sidecar for a training loop: the one that `fork_sidecar` made, or else a new one.
+    """Returns the unused sidecar created by `fork_sidecar` if there is one, or spawns a new one.
 
-    A used sidecar of the same peer is ended first. It is left over when a loop in a notebook has
-    ended with an error.
+    If the same peer has a used sidecar, that sidecar is shut down first. This happens when a
+    training loop in a notebook has failed with an error.
 
     Args:
-        invite: The invite, or the path of a file with it.
+        invite: The invite, or the path of a file that contains it.
         name: The peer's name.
         num_experts: How many experts the peer trains; None for the run's default.
-        options: Its other settings.
+        options: The sidecar's remaining settings.
     """
     earlier = _sidecars.get((invite, name))
     if earlier is not None:
@@ -240,7 +244,7 @@ def _spawn(invite: str, arguments: Sequence[str]) -> SidecarProcess:
         command,
         pass_fds=(sidecar_end.fileno(), memory_fd),
         stdin=subprocess.PIPE,
-        start_new_session=True,  # the terminal's Ctrl-C is for the trainer
+        start_new_session=True,  # Only the trainer should receive the terminal's Ctrl-C.
         env={**os.environ, "OMP_NUM_THREADS": "1"},
         text=True,
     )
@@ -257,8 +261,8 @@ def fork_sidecar(invite: str, name: str, main: SidecarMain) -> SidecarProcess:
     Call it before this process starts threads or uses CUDA.
 
     Args:
-        invite: The invite, exactly as the `Swarm` will get it.
-        name: The peer's name, likewise.
+        invite: The invite, exactly as it will be passed to `Swarm`.
+        name: The peer's name, exactly as it will be passed to `Swarm`.
         main: Runs in the child, with the descriptors of the socket and of the shared memory.
     """
     trainer_end, sidecar_end = socket.socketpair()
@@ -279,7 +283,7 @@ def _run_child(main: SidecarMain, descriptors: Sequence[int]) -> NoReturn:
     trainer_pid = os.getppid()
     num_oom_kills = count_oom_kills()
     try:
-        os.setsid()  # the terminal's Ctrl-C is for the trainer
+        os.setsid()  # Only the trainer should receive the terminal's Ctrl-C.
         torch.set_num_threads(1)
         main(descriptors)
         exit_code = int(ExitCode.OK)
@@ -301,10 +305,10 @@ def _run_child(main: SidecarMain, descriptors: Sequence[int]) -> NoReturn:
 
 @contextmanager
 def forward_errors(socket_fd: int) -> Iterator[None]:
-    """In the sidecar: sends an error to the trainer, which raises it, and exits.
+    """Forwards a sidecar error to the trainer, which raises it, and then exits the sidecar.
 
-    The user of a notebook does not see what the sidecar prints. If the trainer is gone, the error
-    is raised here.
+    This is needed because notebook users do not see the sidecar's output. If the trainer has
+    already exited, the error is raised in the sidecar instead.
     """
     own_fd = os.dup(socket_fd)  # `TrainerProxy` closes the original
     try:

@@ -1,4 +1,7 @@
-"""The trainer's channel to its sidecar, for one process or for all ranks of a distributed job."""
+"""The trainer's end of the connection to its sidecar, the process that handles networking.
+
+It supports both a single process and all ranks of a distributed job.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,8 @@ class SidecarChannel:
     def map_vectors(self, fragments: Sequence[Fragment]) -> Sequence[Tensor]:
         """Maps the sidecar's memory, and returns each fragment's vector, fp32 [N].
 
-        On other ranks than the first they overlap, and keep their values for one transfer only.
+        On ranks other than 0, the vectors share one buffer, so their values are valid for only one
+        transfer.
         """
         sizes = [fragment.num_elements for fragment in fragments]
         if self._sidecar is not None:
@@ -67,8 +71,8 @@ class SidecarChannel:
 
         Args:
             wait_s: How long to wait for a message.
-            stop: A call of `Swarm.stop` that is not handled yet, on any rank. It goes before
-                all messages.
+            stop: A pending `Swarm.stop` call on this rank, if any. A stop on any rank takes
+                priority over all messages.
         """
         if self.ranks.is_true_on_any(stop is not None):
             stop = stop or StopCalled("one of its ranks was asked to stop")
@@ -81,7 +85,7 @@ class SidecarChannel:
         return decode_trainer_event(line) if line else None
 
     def close(self, timeout_s: float | None) -> None:
-        """Ends the sidecar as `SidecarProcess.close` does, and releases the ranks."""
+        """Shuts the sidecar down (see `SidecarProcess.close`), and disconnects the ranks."""
         if self._sidecar is not None:
             self._sidecar.close(timeout_s)
         self._sidecar = None

@@ -1,4 +1,8 @@
-"""The sidecar's channel to its trainer: it matches answers to requests and notices the end."""
+"""The sidecar's end of the socket to the trainer process.
+
+The sidecar is the process that handles networking for a trainer. This channel matches responses to
+requests, and detects when the trainer exits.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +33,9 @@ class TrainerChannel:
     Args:
         reader: The socket's incoming half, after the trainer's hello.
         writer: The socket's outgoing half.
-        on_message: Gets every message. For an answer it is called before the request completes.
-        on_gone: Gets the reason, once, when the trainer has left or died.
+        on_message: Called with every message. For a response, it is called before the request's
+            future completes.
+        on_gone: Called once with the reason when the trainer has disconnected or died.
     """
 
     def __init__(
@@ -57,7 +62,7 @@ class TrainerChannel:
         return self._writer.transport.get_write_buffer_size() > 0
 
     def send(self, message: SidecarMessage) -> None:
-        """Queues a message. All messages of one turn of the event loop are written together."""
+        """Queues a message. Messages queued in one event loop iteration are written together."""
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._flush)
         self._unsent += encode_line(message)
@@ -65,19 +70,19 @@ class TrainerChannel:
     def request_transfers(
         self, transfers: Mapping[FragmentId, Transfer]
     ) -> asyncio.Future[RequestServed]:
-        """Sends a `TransferRequest`. The answer is a `TrainingError` if the trainer is gone."""
+        """Sends a `TransferRequest`. The future raises `TrainingError` if the trainer is gone."""
         return self._request(TransferRequest(self._num_requests + 1, dict(transfers)))
 
     def request_evaluation(
         self, fragments: Collection[FragmentId], num_rounds: int, weights: Digest
     ) -> asyncio.Future[RequestServed]:
-        """Sends an `EvaluationRequest`. The answer is a `TrainingError` if the trainer is gone."""
+        """Sends an `EvaluationRequest`. The future raises `TrainingError` if the trainer exits."""
         return self._request(
             EvaluationRequest(self._num_requests + 1, tuple(fragments), num_rounds, weights)
         )
 
     async def close(self) -> None:
-        """Writes what is queued, and closes the socket."""
+        """Flushes queued messages and closes the socket."""
         with suppress(OSError):
             self._flush()
             await self._writer.drain()
@@ -113,7 +118,7 @@ class TrainerChannel:
                 on_message(message)
                 if isinstance(message, RequestServed):
                     self._complete(message)
-        except Exception as error:  # task boundary: otherwise the end would go unnoticed
+        except Exception as error:  # Task boundary: the disconnect must always be reported.
             reason = f"it lost contact with its training loop: {type(error).__name__}: {error}"
         self._mark_gone(reason)
 
@@ -123,7 +128,7 @@ class TrainerChannel:
             answer.set_result(message)
 
     async def _watch_parent(self, parent_pid: int) -> None:
-        """Notices a killed trainer whose forked data workers still hold the socket open."""
+        """Detects a killed trainer even if its forked data workers still hold the socket open."""
         while os.getppid() == parent_pid:  # noqa: ASYNC110
             await asyncio.sleep(PARENT_POLL_S)
         self._mark_gone("the process with its training loop is gone")

@@ -1,6 +1,8 @@
-"""The trainer as its sidecar sees it. `ipc.messages` describes their conversation.
+"""The proxy through which the sidecar (the networking process) controls its trainer process.
 
-Shapes: N elements of a fragment.
+`ipc.messages` describes the protocol between the two processes.
+
+Shape suffixes: N is the number of elements in a fragment (a part of the model).
 """
 
 from __future__ import annotations
@@ -40,18 +42,18 @@ MAX_IN_FLIGHT_ELEMENTS = 1 << 25  # see `wait_for_room`
 
 @dataclass(frozen=True)
 class TrainerTotals:
-    """A trainer's counters since it began.
+    """A trainer's cumulative statistics.
 
     Attributes:
-        num_steps: Optimizer steps.
-        num_tokens: Tokens, or examples, of these steps.
-        tokens_per_s: Its recent throughput.
-        loss: Its newest training loss, if that is finite.
-        expert_tokens: The tokens of each expert that it trains.
-        held_out_losses: The held-out losses of the run's weights: the newest and the first.
+        num_steps: The number of optimizer steps.
+        num_tokens: The number of tokens (or examples) processed in these steps.
+        tokens_per_s: The trainer's recent throughput.
+        loss: The latest training loss, or None if it is not finite.
+        expert_tokens: The token count of each expert that this peer trains.
+        held_out_losses: The latest and the initial held-out loss of the run's weights.
         held_out_round: The round of the weights that were evaluated last.
-        held_out_weights: Their digest.
-        stats: Further figures for people.
+        held_out_weights: The digest of those weights.
+        stats: Additional statistics for display.
         total_steps: See `StepReport`.
         has_own_end: See `StepReport`.
         num_overflow_reports: The number of `StepsOverflow` messages.
@@ -72,17 +74,17 @@ class TrainerTotals:
 
     @property
     def news(self) -> object:
-        """The values whose changes the host should hear of at once."""
+        """The values that should be reported to the host as soon as they change."""
         evaluation = (self.held_out_weights, self.held_out_losses, self.stats.initial_general_loss)
         return evaluation, self.stats.prompt_format
 
 
 @dataclass(frozen=True)
 class TrainerProgress:
-    """The training behind one fragment's live weights.
+    """The amount of training that one fragment's live weights have received.
 
     Attributes:
-        num_steps: Optimizer steps.
+        num_steps: The number of optimizer steps.
         tokens: One total for each expert of the fragment, or a single one if it has no experts.
     """
 
@@ -111,23 +113,24 @@ class _Throughput:
 class TrainerProxy:
     """Lets the peer read and change the weights of a trainer in another process.
 
-    Make one with `connect`, and call `start` once the run's layout is known.
+    Create an instance with `connect`, and call `start` once the run's layout is known.
 
     Attributes:
-        layout: The run's layout, from `start` on.
-        memory: The vectors through which weights travel, from `start` on.
+        layout: The run's layout. Available after `start`.
+        memory: The shared memory used to transfer weights. Available after `start`.
         totals: The trainer's newest report.
         max_held_experts: See `StepReport`.
         trained: The fragments that this peer trains.
-        has_news: Set when `totals` has a new evaluation or format. The peer clears it.
+        has_news: Set when `totals` has a new evaluation or prompt format. The peer clears it.
         evaluation_wanted: Set when the trainer waits for `serve_evaluation`. The peer clears it.
         is_paused: True until `start_training`.
         shard_report: See `StepReport.shards`.
-        is_finished: The trainer makes no further step.
-        waits_for_others: The trainer wants to stay until all peers are done.
-        holds_steps: The trainer stands still during exchanges, as `memory_policy` explains. That
-            of a large model does so until it has measured its memory.
-        on_memory_notice: Gets a sentence for the user when memory becomes short, or suffices again.
+        is_finished: Whether the trainer has taken its last step.
+        waits_for_others: Whether the trainer stays in the run until all peers are done.
+        holds_steps: Whether training pauses during exchanges (see `memory_policy`). For a large
+            model, this is True until the trainer has measured its free memory.
+        on_memory_notice: Called with a message for the user when memory becomes low or is
+            sufficient again.
     """
 
     layout: Layout
@@ -172,7 +175,8 @@ class TrainerProxy:
         self._pace = Pace()
         self._routed_tokens = hello.report.expert_tokens
         self._throughput = _Throughput()
-        # The optimizer changes these. A tensor with rows of own experts may also have foreign rows.
+        # The fragments that the optimizer modifies. This can include other peers' fragments,
+        # because one tensor may hold rows of both this peer's experts and other peers' experts.
         self._changing: list[FragmentId] = []
         self._reserve_lock = asyncio.Lock()
         self._exchange_lock = asyncio.Lock()
@@ -186,14 +190,15 @@ class TrainerProxy:
     ) -> TrainerProxy:
         """Waits for the trainer's hello, and returns its proxy.
 
-        The trainer may download and load its model for hours. If it ends, the socket closes.
+        There is no timeout, because the trainer may spend hours downloading and loading its model.
+        If the trainer exits, the socket closes.
 
         Args:
             inherited: The descriptors of the socket and of the shared memory.
-            on_gone: Gets the reason, once, when the trainer has left or died.
+            on_gone: Called once with the reason when the trainer has disconnected or died.
 
         Raises:
-            TrainingError: The trainer ended first.
+            TrainingError: The trainer exited before sending its hello.
         """
         socket_fd, memory_fd = inherited
         reader, writer = await asyncio.open_unix_connection(
@@ -215,8 +220,8 @@ class TrainerProxy:
             state_dir: This peer's state directory.
 
         Raises:
-            ManifestMismatch: The trainer's model is not the run's.
-            ConfigError: It has another adapter or configuration.
+            ManifestMismatch: The trainer's model does not match the run's model.
+            ConfigError: The trainer's model has a different adapter or configuration.
         """
         check_model(self._hello.model, layout)
         self._start_message = messages.StartTraining(seed, state_dir)
@@ -227,16 +232,16 @@ class TrainerProxy:
         self._channel.send(messages.RunLayout(layout.fragments, layout.unshared, layout.meaning))
 
     async def provide_frozen(self, fetch: Callable[[], Awaitable[Path]]) -> None:
-        """Waits until the trainer has compared its frozen tensors with those that the run stores.
+        """Sends the run's frozen tensors to the trainer if it reports that its own differ.
 
         Args:
-            fetch: Downloads the run's file of them. It is called only if some differ.
+            fetch: Downloads the run's file of frozen tensors. Only called if some tensors differ.
         """
         if await self._needs_frozen:
             self._channel.send(messages.FrozenFetched(str(await fetch())))
 
     async def start_training(self) -> None:
-        """Lets the trainer start, once it has applied all that was put."""
+        """Starts training once the trainer has applied all pending weight changes."""
         await self.wait_until_applied()
         self.is_paused = False
         self._throughput.begin_window(self.totals.num_tokens)
@@ -245,11 +250,11 @@ class TrainerProxy:
     async def stop(
         self, last: Mapping[FragmentId, Tensor] | None, result: Mapping[str, Any]
     ) -> None:
-        """Ends the conversation.
+        """Sends the final weights, if any, and notifies the trainer that the sidecar is exiting.
 
         Args:
             last: The run's last weights, fp32 [N] each, if this peer has them.
-            result: For `Swarm.result`. It must have a "reason".
+            result: The value for `Swarm.result`. It must have a "reason" key.
         """
         self._channel.on_gone = lambda _reason: None  # the trainer is expected to leave now
         if last is not None:
@@ -257,9 +262,9 @@ class TrainerProxy:
         self._channel.send(messages.SidecarEnded(result["reason"], result=dict(result)))
 
     async def _send_final_weights(self, weights: Mapping[FragmentId, Tensor]) -> None:
-        # In a large model, the fragments that the optimizer leaves alone are up to date already.
+        # In a large model, the fragments that the optimizer does not modify are already up to date.
         fragments = tuple(self._changing if self.layout.is_large else weights)
-        # While vectors are reserved, all that is put would need a second copy.
+        # Take the lock, because values written while vectors are reserved would need a second copy.
         async with self._reserve_lock:
             self._has_final_weights = True
             self.memory.keep_only(fragments)  # the trainer may load them again
@@ -270,7 +275,7 @@ class TrainerProxy:
 
     @property
     def has_crashed(self) -> bool:
-        """Whether the trainer went away without a last exchange: it was killed, or it raised."""
+        """Whether the trainer exited before finishing, because it was killed or raised an error."""
         return self._channel.is_gone and not self.is_finished
 
     async def close(self) -> None:
@@ -284,7 +289,7 @@ class TrainerProxy:
         self._on_steps = callback
 
     def progress_of(self, fragment: FragmentId) -> TrainerProgress:
-        """Returns the training behind a fragment, as of the newest report."""
+        """Returns a fragment's step and token counts as of the latest report."""
         experts = experts_of(module_of_fragment(fragment))
         if experts and self._routed_tokens:
             tokens = tuple(self._routed_tokens.get(expert, 0) for expert in experts)
@@ -361,9 +366,10 @@ class TrainerProxy:
     # Memory.
 
     async def next_spare_bytes(self) -> float:
-        """Waits for a large model's next `SpareMemory`, and returns what an exchange leaves of it.
+        """Waits for the next `SpareMemory` report, and returns the bytes free during an exchange.
 
-        That is infinite for a trainer on an accelerator, whose steps take no main memory.
+        Only used for large models. The result is infinite for a trainer on an accelerator, whose
+        steps use no CPU memory.
         """
         self._memory_reported.clear()
         await self._memory_reported.wait()
@@ -373,7 +379,8 @@ class TrainerProxy:
         if not self.layout.is_large:
             return
         vector_bytes = FLOAT_BYTES * sum(self.layout[id_].num_elements for id_ in self._changing)
-        # Even kept vectors are subtracted, because they take no memory before their first use.
+        # Resident vectors are subtracted too, because they use no memory until they are first
+        # written.
         self._spare_bytes = math.inf if spare_bytes is None else spare_bytes - vector_bytes
         self._memory_reported.set()
         was_holding = self.holds_steps
@@ -383,24 +390,33 @@ class TrainerProxy:
             return
         self._has_announced_holding = self.holds_steps
         if not self.holds_steps:
-            self.on_memory_notice("there is enough memory now, so training goes on in exchanges")
+            self.on_memory_notice(
+                "there is enough memory now, so exchanges no longer pause training"
+            )
             return
         assert spare_bytes is not None
         freed_bytes = 0 if was_holding else vector_bytes
         self.on_memory_notice(describe_holding(spare_bytes + freed_bytes, vector_bytes))
 
     def _choose_kept_vectors(self) -> None:
-        """A large model keeps at most those of its trained fragments, as its forecast says."""
+        """Selects the vectors that stay resident in memory.
+
+        For a large model, at most the trained fragments stay resident, as the memory forecast
+        assumes.
+        """
         if self.layout.is_large and not self._has_final_weights:
             self.memory.keep_only(() if self.holds_steps else self._changing)
 
     async def wait_for_room(self) -> None:
-        """Waits for the trainer if `MAX_IN_FLIGHT_ELEMENTS` are outside the kept vectors."""
+        """Waits for the trainer to apply pending values if too many are in flight.
+
+        The limit is `MAX_IN_FLIGHT_ELEMENTS`, and does not include values in resident vectors.
+        """
         if self.memory.num_extra_elements >= MAX_IN_FLIGHT_ELEMENTS:
             await self.wait_until_applied()
 
     def packed_bits_of(self, fragment: FragmentId) -> dict[str, int]:
-        """Returns the bits of each matrix of a fragment that the trainer wants to get packed."""
+        """Returns the bit width of each matrix in a fragment that the trainer wants packed."""
         bits = self._hello.packed_bits
         if not bits or fragment in self._changing:
             return {}
@@ -410,14 +426,14 @@ class TrainerProxy:
     # Instructions for the trainer.
 
     def set_step_limit(self, limit: int | None) -> None:
-        """Makes the trainer wait once it has made `limit` steps in all. None lifts the limit."""
+        """Pauses the trainer once it has taken `limit` steps in total. None removes the limit."""
         message = messages.StepLimit(limit)
         if message != self._sent_limit:
             self._sent_limit = message
             self._channel.send(message)
 
     def forget_losses(self) -> None:
-        """Makes the trainer drop its losses, because their weights were discarded."""
+        """Makes the trainer drop its losses, because they were measured on discarded weights."""
         self._num_unanswered_forgets += 1
         self._channel.send(messages.ForgetLosses())
         self._clear_losses()
@@ -434,29 +450,32 @@ class TrainerProxy:
         )
 
     def set_pace(self, pace: Pace) -> None:
-        """Tells the trainer the run's progress, and where it is in its epochs."""
+        """Sends the run's progress and the trainer's position in its epochs, if they changed."""
         if pace != self._pace:
             self._pace = pace
             self._channel.send(pace)
 
     def send_metrics(self, metrics: Mapping[str, float]) -> None:
-        """Sends metrics, unless they would pile up behind a trainer that does not read."""
+        """Sends metrics, unless the socket is full because the trainer is not reading."""
         if not self._channel.is_congested:
             self._channel.send(messages.RunMetrics(dict(metrics)))
 
     def set_stages(self, plans: tuple[bytes, ...]) -> None:
-        """Tells a trainer that has started the plans of the later stages, unless it has them."""
+        """Sends the plans of the later stages, if they have changed and training has started."""
         if plans != self._sent_plans and not self.is_paused:
             self._sent_plans = plans
             self._channel.send(messages.RunStages(plans))
 
     def send_grant(self, grant: ShardGrant) -> None:
-        """Passes the service's grant on. The service repeats it until the trainer has it."""
+        """Forwards a shard grant to the trainer, unless the socket is full.
+
+        Dropping a grant is safe, because the service resends it until the trainer has received it.
+        """
         if not self._channel.is_congested:
             self._channel.send(grant)
 
     async def set_trained(self, trained: frozenset[FragmentId]) -> None:
-        """Makes the trainer train these fragments. A new one is trained from its next load on."""
+        """Sets the fragments to train. A new fragment becomes trainable when it is next loaded."""
         self.trained = trained
         own_names: set[str] = set()
         foreign_fragments = []
@@ -482,7 +501,7 @@ class TrainerProxy:
 
         Args:
             fragments: The fragments to copy.
-            use: Runs while `memory.live` has the snapshot.
+            use: A callback that runs while the snapshot is available through `memory.live`.
 
         Returns:
             The result of `use`.
@@ -491,7 +510,8 @@ class TrainerProxy:
             TrainingError: The trainer is gone.
         """
         reading = asyncio.create_task(self._read(frozenset(fragments), use))
-        # The vectors are the trainer's until it answers, so the task outlives a cancelled caller.
+        # The trainer owns the vectors until it responds, so the task must keep running even if the
+        # caller is cancelled.
         reading.add_done_callback(_ignore_outcome)
         return await asyncio.shield(reading)
 
@@ -503,7 +523,7 @@ class TrainerProxy:
     async def serve_evaluation(
         self, fill: Callable[[Collection[FragmentId]], Awaitable[tuple[int, Digest]]]
     ) -> None:
-        """Lets the trainer evaluate the run's weights, and returns when it has its own again.
+        """Has the trainer evaluate the run's weights, and waits until it has restored its own.
 
         Args:
             fill: Copies the run's weights of the given fragments with `memory.fill`, and returns
@@ -512,19 +532,21 @@ class TrainerProxy:
         Raises:
             TrainingError: The trainer is gone.
         """
-        fragments = self._changing  # the others hold the run's weights all the time
+        fragments = self._changing  # All other fragments always hold the run's weights.
         async with self._reserve_lock, self._reserved(fragments):
-            await self._wait_for_answers()  # until then, the vectors may hold changes
+            await self._wait_for_answers()  # Until then, the vectors may hold unapplied changes.
             num_rounds, weights = await fill(fragments)
             await self._channel.request_evaluation(fragments, num_rounds, weights)
 
     @asynccontextmanager
     async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:
-        """Reserves vectors for a block, whose requests then follow all values that were put before.
+        """Reserves vectors for the duration of the `with` block.
 
-        It does not wait for later ones: a slow trainer gets new updates during each of its steps.
+        Requests made in the block are ordered after all values that were written before it. This
+        method does not wait for later values to be applied, because a slow trainer receives new
+        updates during every step.
         """
-        await self._wait_for_answers()  # each answer sends the values that were deferred until then
+        await self._wait_for_answers()  # Each response triggers sending the values deferred so far.
         self.memory.reserve(fragments)
         self.send_pending()
         try:
@@ -535,10 +557,11 @@ class TrainerProxy:
 
     @asynccontextmanager
     async def exchanging(self, arriving: Collection[FragmentId] = ()) -> AsyncIterator[None]:
-        """Surrounds a snapshot with its encoding, or the applying of updates.
+        """A context manager for taking and encoding a snapshot, or for applying updates.
 
-        The trainer stays between two steps meanwhile if `holds_steps`, or if more values arrive
-        than may be in flight. Otherwise it would take in only so many of them with each step.
+        Training is paused for the duration of the block if `holds_steps` is set, or if the arriving
+        values exceed `MAX_IN_FLIGHT_ELEMENTS`. Without the pause, the trainer could apply only that
+        many values per step.
 
         Args:
             arriving: The fragments whose updates the block applies.
@@ -546,7 +569,8 @@ class TrainerProxy:
         if not self.layout.is_large or self.is_paused:
             yield
             return
-        # One at a time: what is put while the vectors are lent would need a second copy.
+        # Allow one exchange at a time, because values written while the trainer owns the vectors
+        # would need a second copy.
         async with self._exchange_lock:
             if not self.holds_steps and self._has_room_for(arriving):
                 yield
@@ -568,9 +592,10 @@ class TrainerProxy:
         )
 
     def send_pending(self) -> None:
-        """Asks the trainer to apply all that was put into `memory`.
+        """Asks the trainer to apply all pending values in `memory`.
 
-        It does not wait, so rounds go on while the trainer evaluates.
+        This method does not wait for a response, so rounds continue while the trainer is
+        evaluating.
         """
         transfers = self.memory.lend()
         if not transfers:
@@ -581,24 +606,24 @@ class TrainerProxy:
         task.add_done_callback(self._pending_requests.discard)
 
     async def wait_until_applied(self) -> None:
-        """Waits until the trainer has applied all that was put, or is gone."""
+        """Waits until the trainer has applied all pending values or has exited."""
         self.send_pending()
         while self._pending_requests:
             await asyncio.wait(self._pending_requests)
 
     async def _wait_for_answers(self) -> None:
-        """Sends what is pending, and waits for the requests that are open then."""
+        """Sends pending values, and waits for the requests that are outstanding at that point."""
         self.send_pending()
         if self._pending_requests:
             await asyncio.wait(self._pending_requests)
 
     async def settle(self) -> None:
-        """Waits until the trainer is between two steps, with all that was put and exact totals.
+        """Waits until the trainer is between steps, with all values applied and `totals` exact.
 
         Raises:
             TrainingError: The trainer is gone.
         """
-        async with self._reserve_lock:  # an evaluation keeps back what is put meanwhile
+        async with self._reserve_lock:  # Values written during an evaluation are deferred.
             await self.wait_until_applied()
             await self._channel.request_transfers({})
 

@@ -82,4 +82,4 @@ def test_the_trainer_reassembles_messages_from_any_pieces() -> None:
     assert sidecar.receive() == messages.SidecarGone()
 
     sidecar.close()
-    assert "began again" in str(sidecar.receive()), "a new Swarm has closed the old one's sidecar"
+    assert "was restarted" in str(sidecar.receive()), "a new Swarm has closed the old one's sidecar"
