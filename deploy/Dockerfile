@@ -1,4 +1,5 @@
-# One image for every role: the command of the container says which. Runs as a user without rights and writes to /state only.
+# A single image for all roles. The container's command selects the role. The container runs as an
+# unprivileged user and writes only to /state. To build the image:
 #   docker build -f deploy/Dockerfile -t decentra .
 #   with CUDA:  docker build -f deploy/Dockerfile -t decentra:cuda --build-arg PIP_ARGS= .
 
@@ -24,7 +25,8 @@ WORKDIR /state
 VOLUME ["/state"]
 EXPOSE 7410 7411 7412
 STOPSIGNAL SIGTERM
-# A host's averaging service accepts connections; other roles override this where they are started.
+# Checks that the host's averaging service accepts connections. Other roles must override this
+# health check, as compose.yaml does.
 HEALTHCHECK --interval=30s --timeout=5s --start-period=60s --retries=3 \
     CMD ["python", "-c", "import socket; socket.create_connection(('127.0.0.1', 7411), 3).close()"]
 ENTRYPOINT ["decentra"]

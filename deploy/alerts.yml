@@ -1,6 +1,6 @@
-# Prometheus alert rules for a decentra host. Add this file to `rule_files`, and scrape the URL of
-# the run's page followed by "metrics", under the job name "decentra".
-# Check it with: promtool check rules deploy/alerts.yml
+# Prometheus alert rules for a decentra host. Add this file to `rule_files`, and add a scrape job
+# named "decentra". Its target is the URL of the run's status page with "metrics" appended.
+# To validate this file, run: promtool check rules deploy/alerts.yml
 groups:
   - name: decentra
     rules:
@@ -21,7 +21,8 @@ groups:
           summary: "Run {{ $labels.run }} has the warning {{ $labels.kind }}."
           description: "'decentra status' explains the warning and what to do."
 
-      # These warnings can appear briefly in a healthy run, such as idle experts at its start.
+      # These warnings can appear briefly in a healthy run. For example, experts may be idle at
+      # the start of training.
       - alert: DecentraRunDegraded
         expr: decentra_warning{kind!~"lost_rounds|disk_full|non_finite|divergence|stalled"} == 1
         for: 1h

@@ -1,14 +1,22 @@
-# Organiser, once:   docker compose -f deploy/compose.yaml run --rm init
-# Organiser:         DECENTRA_ADDRESS=my.public.name docker compose -f deploy/compose.yaml up -d host
-#                    docker compose -f deploy/compose.yaml logs host     shows an invite for one peer
-#                    docker compose -f deploy/compose.yaml exec host decentra invite /state/run anna,ben     makes more
-# Peer, elsewhere:   put your invite into deploy/secrets/invite and your text into deploy/data (user 10001 has to be able to read both), then
-#                    docker compose -f deploy/compose.yaml up -d trainer
-# A second storage peer that others can reach (open port 7420 to it), with an invite of its own:
-#                    DECENTRA_ANNOUNCE=/dns4/my.other.name/tcp/7420 docker compose -f deploy/compose.yaml up -d storage
-# A bootstrap node on a small server, which relays for hosts without an open port (open port 7410 to it):
-#                    DECENTRA_RELAY=/dns4/my.server.name/tcp/7410 docker compose -f deploy/compose.yaml up -d bootstrap
-#                    docker compose -f deploy/compose.yaml logs bootstrap     shows the line with --via
+# As the organiser, create the run once:
+#   docker compose -f deploy/compose.yaml run --rm init
+# Start the host. Its log contains an invite for one peer:
+#   DECENTRA_ADDRESS=my.public.name docker compose -f deploy/compose.yaml up -d host
+#   docker compose -f deploy/compose.yaml logs host
+# To create more invites:
+#   docker compose -f deploy/compose.yaml exec host decentra invite /state/run anna,ben
+#
+# To join as a peer from another machine, save your invite as deploy/secrets/invite and put your
+# training data in deploy/data. Both must be readable by user 10001. Then start the trainer:
+#   docker compose -f deploy/compose.yaml up -d trainer
+#
+# To run an additional storage peer, give it its own invite and open port 7420:
+#   DECENTRA_ANNOUNCE=/dns4/my.other.name/tcp/7420 docker compose -f deploy/compose.yaml up -d storage
+#
+# A bootstrap node relays traffic for hosts without an open port. To run one on a small server, open
+# port 7410. Its log contains the --via option to pass to the host:
+#   DECENTRA_RELAY=/dns4/my.server.name/tcp/7410 docker compose -f deploy/compose.yaml up -d bootstrap
+#   docker compose -f deploy/compose.yaml logs bootstrap
 name: decentra
 
 x-decentra: &decentra
@@ -22,7 +30,7 @@ x-decentra: &decentra
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  tmpfs: ["/tmp"]  # sockets of the p2p daemon
+  tmpfs: ["/tmp"]  # for the p2p daemon's sockets
   stop_grace_period: 30s
   ulimits:
     nofile: 32768
@@ -42,7 +50,7 @@ services:
   host:
     <<: *decentra
     command: ["host", "/state/run", "--address", "${DECENTRA_ADDRESS:-127.0.0.1}"]
-    ports: ["7410:7410", "7411:7411", "127.0.0.1:7412:7412"]  # the page is not encrypted
+    ports: ["7410:7410", "7411:7411", "127.0.0.1:7412:7412"]  # the status page is not encrypted
     volumes: ["host:/state"]
 
   bootstrap:
@@ -51,7 +59,7 @@ services:
     command: ["bootstrap", "--dir", "/state/bootstrap", "--listen", "/ip4/0.0.0.0/tcp/7410",
               "--announce", "${DECENTRA_RELAY:-/ip4/127.0.0.1/tcp/7410}"]
     ports: ["7410:7410"]
-    volumes: ["bootstrap:/state"]  # its identity, which all invites name
+    volumes: ["bootstrap:/state"]  # stores the node's identity, which all invites refer to
     healthcheck:
       test: ["CMD", "python", "-c", "import socket; socket.create_connection(('127.0.0.1', 7410), 3).close()"]
       interval: 30s
@@ -62,13 +70,13 @@ services:
   storage:
     <<: *decentra
     profiles: [peer]
-    restart: on-failure:10  # a run that is over ends the container with 0
+    restart: on-failure:10  # the container exits with code 0 when the run ends
     command: ["store", "/run/secrets/invite", "--dir", "/state/storage", "--listen", "/ip4/0.0.0.0/tcp/7420",
               "--announce", "${DECENTRA_ANNOUNCE:-/ip4/127.0.0.1/tcp/7420}"]
     ports: ["7420:7420"]
     volumes: ["storage:/state"]
     secrets: [invite]
-    healthcheck: &peer-health  # its p2p daemon accepts connections
+    healthcheck: &peer-health  # checks that the p2p daemon accepts connections
       test: ["CMD", "python", "-c", "import socket; socket.create_connection(('127.0.0.1', 7420), 3).close()"]
       interval: 30s
       timeout: 5s
@@ -78,7 +86,7 @@ services:
   trainer:
     <<: *decentra
     profiles: [peer]
-    restart: on-failure:10  # a run that is over ends the container with 0
+    restart: on-failure:10  # the container exits with code 0 when the run ends
     command: ["join", "/run/secrets/invite", "--config", "/peers/trainer-cpu.toml", "--data", "/data",
               "--dir", "/state/trainer", "--listen", "/ip4/0.0.0.0/tcp/7420"]
     volumes:

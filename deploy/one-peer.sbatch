@@ -1,5 +1,6 @@
 #!/bin/bash
-# One peer on all GPUs of several nodes:   sbatch deploy/one-peer.sbatch INVITE_FILE [OPTIONS OF join]
+# Runs a single peer on all GPUs of several Slurm nodes. Usage:
+#   sbatch deploy/one-peer.sbatch INVITE_FILE [OPTIONS OF join]
 # Every node must be able to read INVITE_FILE and the data. Keep the state directory on a shared
 # disk too, because another node may have rank 0 after a restart.
 #SBATCH --job-name=decentra
@@ -19,7 +20,7 @@ shift
 state=${DECENTRA_STATE:-$HOME/decentra-state}
 first_node=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
 
-# torchrun passes Slurm's signal on to the ranks, which then need time for a last exchange.
+# torchrun forwards Slurm's signal to the ranks, which need time for a final synchronisation.
 export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=240
 
 srun torchrun \

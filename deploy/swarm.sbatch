@@ -1,7 +1,8 @@
 #!/bin/bash
-# Ten peers of one run on a Slurm cluster, a GPU each:   sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER
-# INVITE_FILE holds an invite for ten peers, from 'decentra invite RUN --uses 10'.
-# Each task has a state directory of its own, so a job that is requeued goes on where it stopped.
+# Runs ten peers of the same run on a Slurm cluster, with one GPU each. Usage:
+#   sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER
+# INVITE_FILE must contain an invite for ten peers, created with 'decentra invite RUN --uses 10'.
+# Each task has its own state directory, so a requeued job resumes where it stopped.
 #SBATCH --job-name=decentra
 #SBATCH --ntasks=10
 #SBATCH --gpus-per-task=1
@@ -18,7 +19,8 @@ text=${2:?usage: sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER}
 state=${DECENTRA_STATE:-$HOME/decentra-state}
 export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
 
-# --signal reaches this shell: pass it on (srun takes a first SIGINT for a question, but for --disable-status), so that peers leave cleanly
+# Slurm sends --signal to this shell. Forward it to srun so that the peers shut down cleanly.
+# Without --disable-status, srun would treat the first SIGINT as a request for the task status.
 trap 'kill -INT "$step"; wait "$step"' INT TERM
 srun --disable-status --kill-on-bad-exit=0 bash -c '
     exec decentra join "$1" --name "peer-$SLURM_PROCID" --dir "$3/peer-$SLURM_PROCID" --data "$2" --log-json

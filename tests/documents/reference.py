@@ -1,4 +1,4 @@
-"""Reads the commands, settings and exit codes from the code, for `docs/reference.md`."""
+"""Extracts the commands, settings and exit codes from the code for `docs/reference.md`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from decentra.config.sft import SHARED_SFT_ARGUMENTS
 from decentra.errors import ExitCode
 from tests.support.cli_lines import root_command
 
-# `decentra init` computes these keys of a manifest from its options and the model.
+# `decentra init` computes these manifest keys from its options and the model, so the reference
+# omits them.
 COMPUTED_KEYS = {
     "dataset",
     "file_sizes",
@@ -35,7 +36,7 @@ COMPUTED_KEYS = {
 
 
 class Row(NamedTuple):
-    """An argument, an option or a setting."""
+    """A table row that describes one argument, option or setting."""
 
     name: str
     default: str
@@ -49,7 +50,7 @@ class Command(NamedTuple):
 
 
 def describe() -> dict[str, Any]:
-    """Returns the values of the template."""
+    """Returns the variables for rendering `reference.md.jinja`."""
     groups = {}
     for title, summaries in GROUPS.items():
         names = ", ".join(summaries).split(", ")
