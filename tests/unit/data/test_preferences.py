@@ -175,7 +175,7 @@ def test_classes_are_not_votes(answers: dict[Any, str], columns: str | None, pat
 @pytest.mark.parametrize(
     ("cells", "columns", "warning"),
     [
-        ({"completion": BAD, "rating": 2}, None, "whatever their 'rating'"),
+        ({"completion": BAD, "rating": 2}, None, "regardless of their 'rating'"),
         (WHOLE_CHATS, "prompt=prompt,answer=rejected", "the worse answer"),
         ({"reply_a": BAD, "reply_b": GOOD}, "prompt=prompt,answer=reply_a", "another answer"),
     ],
