@@ -40,8 +40,8 @@ def test_all_fragments_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) ->
     async def scenario() -> None:
         for machine in (world.start_host(), world.start(ANNA), world.start(BEN)):
             machine.job_s = 0.5
-        await world.until(lambda: max(num_updates(), default=0) >= 6, 600)
-        assert min(num_updates()) >= 4, num_updates()
+        await world.until(lambda: max(num_updates(), default=0) >= 12, 1200)
+        assert min(num_updates()) >= 8, num_updates()
 
     run(scenario())
 
