@@ -10,12 +10,10 @@ DAY_S = 86_400
 
 def format_count(number: int) -> str:
     """Formats a count, with three significant digits from 10,000 up: 1234567 becomes "1.23M"."""
-    if number >= 1e9:
-        return f"{number / 1e9:.3g}G"
-    if number >= 1e6:
-        return f"{number / 1e6:.3g}M"
-    if number >= 1e4:
-        return f"{number / 1e3:.3g}k"
+    rounded = float(f"{number:.3g}")
+    for suffix, unit in (("T", 1e12), ("G", 1e9), ("M", 1e6), ("k", 1e3)):
+        if number >= 1e4 and rounded >= unit:
+            return f"{rounded / unit:g}{suffix}"
     return str(number)
 
 
@@ -26,9 +24,10 @@ def pluralise(count: float, noun: str) -> str:
 
 def format_bytes(num_bytes: float) -> str:
     """Formats a size in decimal units: 1500 becomes "1.5 kB"."""
+    rounded_bytes = float(f"{num_bytes:.3g}")
     for unit, unit_bytes in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if num_bytes >= unit_bytes:
-            return f"{num_bytes / unit_bytes:.3g} {unit}"
+        if rounded_bytes >= unit_bytes:
+            return f"{rounded_bytes / unit_bytes:g} {unit}"
     return f"{num_bytes:.0f} B"
 
 

@@ -190,6 +190,7 @@ def test_the_headline_describes_the_state_of_the_run(changes: Any, expected: str
 def test_counts_and_sizes_have_three_digits() -> None:
     counts = [format_count(number) for number in (7, 9_999, 12_345, 1_234_567)]
     assert counts == ["7", "9999", "12.3k", "1.23M"]
+    assert (format_count(999_999), format_bytes(999_999)) == ("1M", "1 MB")
     sizes = [format_bytes(num_bytes) for num_bytes in (999, 1_500, 2_500_000, 3_000_000_000)]
     assert sizes == ["999 B", "1.5 kB", "2.5 MB", "3 GB"]
 
