@@ -513,7 +513,11 @@ class Replica:
         )
         essentials = self._essentials()
         self._has_unsaved_news = False
-        num_bytes = await self._ports.compute(_write_state, self._ports, state)
+        try:
+            num_bytes = await self._ports.compute(_write_state, self._ports, state)
+        except OSError:
+            self._has_unsaved_news = True
+            raise
         self._save_due_at = loop_time() + max(timing.SAVE_S, num_bytes / MAX_SAVED_BYTES_PER_S)
         self._saved_essentials = essentials
 
