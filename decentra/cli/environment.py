@@ -21,6 +21,8 @@ from decentra.runtime.cgroups import cpu_quota
 
 HIDDEN_ARGUMENTS_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
 OPENMP_VARIABLES = {"OMP_WAIT_POLICY": "PASSIVE"}
+# Read at import, before `share_cores` sets a default that is meant for a single process.
+THREADS_PER_RANK = os.environ.get("OMP_NUM_THREADS", "1")
 _INVITE_PREFIX = re.compile(r"decentra[0-9]{1,4}_")
 
 # ---------------------------------------------------------------- arguments

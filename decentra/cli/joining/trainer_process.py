@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentra.cli.app import configure_plain_logging
+from decentra.cli.environment import THREADS_PER_RANK
 from decentra.cli.joining.dataset import agree_on_dataset
 from decentra.cli.joining.launcher import (
     INVITE_PLACEHOLDER,
@@ -231,7 +232,7 @@ def _restart_on_chosen_devices(
         words,
         num_ranks=num_ranks,
         max_restarts=config.max_restarts,
-        variables={"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"), **variables},
+        variables={"OMP_NUM_THREADS": THREADS_PER_RANK, **variables},
     )
 
 
