@@ -9,6 +9,7 @@ import gc
 import os
 import shlex
 import sys
+from contextlib import suppress
 
 from decentra.cli import environment
 from decentra.errors import (
@@ -29,6 +30,7 @@ GC_THRESHOLD = 50_000
 def main() -> None:
     """Runs the command in `sys.argv` and exits the process."""
     environment.hide_invites()
+    streams.open_closed_streams()
     streams.tolerate_stderr_failures()
     interrupts.listen()
     environment.tolerate_non_utf8_terminal()
@@ -66,6 +68,7 @@ def run() -> int:
             environment.use_fallback_home(sys.argv)
         # In this mode, Typer returns the code of a `typer.Exit`.
         result = app(prog_name="decentra", standalone_mode=False)
+        streams.flush_stdout()
         return result if isinstance(result, int) else 0
     except Exception as error:
         expected = _as_expected_error(error)
@@ -73,6 +76,8 @@ def run() -> int:
             raise
         return print_error(expected, as_json="--json" in sys.argv)
     finally:
+        with suppress(OSError):
+            streams.flush_stdout()
         environment.sanitise_tracebacks()  # must come last, because Typer installs its own hook
 
 

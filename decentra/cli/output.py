@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from decentra.errors import (
@@ -60,7 +61,8 @@ def print_error(error: DecentraError | OSError, *, as_json: bool = False) -> int
     print_note(f"decentra: {message}")
     if as_json:
         kind = type(error).__name__
-        print_json({"ok": False, "error": message, "kind": kind, "exit_code": exit_code})
+        with suppress(OSError):  # The error may be that stdout cannot be written.
+            print_json({"ok": False, "error": message, "kind": kind, "exit_code": exit_code})
     return exit_code
 
 

@@ -23,22 +23,46 @@ class _LossyFile(io.FileIO):
         return len(data)
 
 
+def open_closed_streams() -> None:
+    """Connects each standard stream that was closed at startup to the null device.
+
+    Otherwise a socket or a database could reuse its descriptor and receive the output. The device
+    is opened read-only, so that writes still fail.
+    """
+    for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
+        if getattr(sys, name) is None:
+            os.dup2(os.open(os.devnull, os.O_RDONLY), descriptor)
+            os.set_inheritable(descriptor, True)
+            mode = "r" if name == "stdin" else "w"
+            setattr(sys, name, os.fdopen(descriptor, mode, errors="replace", closefd=False))
+
+
 def tolerate_stderr_failures() -> None:
     """Makes `sys.stderr` drop the messages that cannot be written."""
-    sys.stderr = _make_lossy(sys.stderr, descriptor=2)
+    sys.stderr = _make_lossy(sys.stderr)
 
 
 def tolerate_stdout_failures() -> None:
     """Makes `sys.stdout` lossy too. Only servers call this, because they print no result."""
-    sys.stdout = _make_lossy(sys.stdout, descriptor=1)
+    sys.stdout = _make_lossy(sys.stdout)
 
 
-def _make_lossy(stream: TextIO | Any, descriptor: int) -> TextIO:
+def flush_stdout() -> None:
+    """Writes buffered output.
+
+    Raises:
+        OSError: The output cannot be written. It is then discarded, so that Python does not report
+            the error again at exit.
+    """
+    try:
+        sys.stdout.flush()
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        raise
+
+
+def _make_lossy(stream: TextIO) -> TextIO:
     """Returns a line-buffered stream that writes to the same file as `stream`."""
-    if stream is None:
-        # The descriptor was closed at startup. A socket or a database must not reuse it.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
-        return open(descriptor, "w", errors="replace", closefd=False)
     try:
         file = _LossyFile(stream.fileno(), "w", closefd=False)
     except io.UnsupportedOperation:  # An in-memory stream cannot fail.

@@ -37,13 +37,16 @@ def test_a_run_completes_although_no_message_can_be_written(tmp_path: Path, kind
         cluster.wait_for("the host's invite", invite_file.exists)
 
         peer = cluster.peer("join", str(invite_file), "anna")
-        peer.launcher = redirected("2>/dev/full" if kind == "full disk" else "2>&-")
-        assert peer.start().wait_for_success()["is_over"]
-        host.interrupt()
+        peer.launcher = redirected("2>/dev/full" if kind == "full disk" else "<&- >&- 2>&-")
+        # With a closed stdout, the peer trains to the end and then fails to print its result.
+        assert peer.start().exit_code() == (0 if kind == "full disk" else 1)
+        assert cluster.run("pull", run.root, tmp_path / "model")["num_rounds"] >= 3
 
-        status = cluster.command("show", "show", str(run.root), "--json")
+        status = cluster.command("status", "status", str(run.root), "--json")
         status.launcher = redirected(">/dev/full")
-        assert status.start().exit_code() != 0
+        assert status.start().exit_code() == 1
+        assert "Traceback" not in status.err
+        host.interrupt()
 
 
 @pytest.mark.trial
