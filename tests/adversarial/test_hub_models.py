@@ -91,7 +91,7 @@ def test_a_larger_model_than_announced_is_not_downloaded(oversized: str, hub: Fa
         change_config(hub, vocab_size=10**9)
     else:
         hub.claimed_bytes["model.safetensors"] = 10**12
-    with pytest.raises(IntegrityError, match="declared size|announces"):
+    with pytest.raises(IntegrityError, match=r"declared size|announces"):
         run.model(32)
     downloads = [request for request in hub.requests if request.startswith("GET")]
     assert not [request for request in downloads if "safetensors" in request]
