@@ -1,5 +1,6 @@
-"""The protocol as pure values and state machines. No torch, asyncio, clock, randomness or network.
+"""The decentra protocol, implemented as immutable values and pure state machines.
 
-Start with `messages` and `log`, which define what travels. `coordinator` composes the parts that
-make the averaging service's decisions.
+This package does not use torch, asyncio, clocks, randomness or the network. Start with `messages`
+and `log`, which define the data that peers exchange. `coordination.coordinator` combines the
+components that make the averaging service's decisions.
 """

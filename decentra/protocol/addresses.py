@@ -1,6 +1,6 @@
-"""Relayed addresses, at which a peer without an open port is reached. No I/O.
+"""Builds and parses relayed addresses, which are used to reach peers without an open port.
 
-Such an address is the relay's own, followed by the peer:
+A relayed address is the relay's address followed by the peer's id:
 
     /ip4/203.0.113.7/tcp/7410/p2p/RELAY/p2p-circuit/p2p/PEER
 """
@@ -28,12 +28,12 @@ def is_relayed(address: str) -> bool:
 
 
 def is_hidden(addresses: Iterable[str]) -> bool:
-    """Returns whether a peer has no open port. Only such a peer's addresses name a relay."""
+    """Returns whether a peer has no open port, which is the case if it has a relayed address."""
     return any(map(is_relayed, addresses))
 
 
 def split_relayed(address: str) -> tuple[str, PeerId]:
-    """Returns the relay's address and the peer of a relayed address.
+    """Splits a relayed address into the relay's address and the peer's id.
 
     Raises:
         ConfigError: The address is malformed.
@@ -48,6 +48,6 @@ def split_relayed(address: str) -> tuple[str, PeerId]:
 
 
 def relays_in(addresses: Iterable[str]) -> tuple[str, ...]:
-    """Returns the distinct relays that these addresses lead through."""
+    """Returns the distinct relays that these addresses use."""
     relays = [address.partition(_SEPARATOR)[0] for address in addresses if is_relayed(address)]
     return tuple(dict.fromkeys(relays))

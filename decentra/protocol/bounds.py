@@ -1,10 +1,12 @@
-"""The types of the fields in messages, each with its bounds. `serialization` enforces them.
+"""Bounded types for the fields of protocol messages. `serialization` enforces the bounds.
 
-No message has a plain `int`, `float`, `str`, `bytes` or `tuple[X, ...]`; a test proves that. The
-service passes on what peers send, so two rules keep its own messages valid for everybody:
+No message has an unbounded `int`, `float`, `str`, `bytes` or `tuple[X, ...]` field, and a test
+checks this. The service forwards values that it receives from peers. Two rules ensure that its own
+messages stay within the bounds:
 
-- A value that is passed on keeps its type. A sum of such values is a `Total`.
-- Text for people is cut to its length instead of refused, because it may quote other text.
+- A forwarded value keeps its type. A sum of forwarded values has the wider type `Total`.
+- Human-readable text that is too long is truncated instead of rejected, because it may quote other
+  text.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from decentra.ids import MAX_EXPERTS, MAX_NAME_CHARS
 
 T = TypeVar("T")
 
-MAX_COUNT = 1 << 53  # exact as a float, and so in a browser's JSON
+MAX_COUNT = 1 << 53  # exactly representable as a float, and therefore in a browser's JSON
 MAX_TOTAL = MAX_COUNT * MAX_COUNT
 MAX_LOSS = 1e12
 MAX_RATE = 1e18
@@ -26,7 +28,7 @@ MAX_FRAGMENTS = 1 << 16
 MAX_ITEMS = 1 << 20
 MAX_ADDRESSES = 32
 MAX_ADDRESS_CHARS = 300
-MAX_METRICS = 32  # that one trainer logs
+MAX_METRICS = 32  # per trainer
 
 
 def _cut_to(num_chars: int) -> Any:
@@ -41,11 +43,11 @@ Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 Total = Annotated[int, Field(ge=0, le=MAX_TOTAL)]
 Expert = Annotated[int, Field(ge=0, lt=MAX_EXPERTS)]
 Fraction = Annotated[float, Field(ge=0, le=1)]
-Loss = Annotated[float, Field(ge=-MAX_LOSS, le=MAX_LOSS)]  # a density's loss can be negative
+Loss = Annotated[float, Field(ge=-MAX_LOSS, le=MAX_LOSS)]  # a negative log-density can be below 0
 Rate = Annotated[float, Field(ge=0, le=MAX_RATE)]  # per second
 Seconds = Annotated[float, Field(ge=0, le=MAX_TIME_S)]  # a duration, or Unix time
 
-Label = Annotated[str, Field(max_length=MAX_NAME_CHARS)]  # a name, or an id that programs compare
+Label = Annotated[str, Field(max_length=MAX_NAME_CHARS)]  # a name or an id
 Address = Annotated[str, Field(max_length=MAX_ADDRESS_CHARS, pattern="^[!-~]*$")]
 ShortText = Annotated[str, _cut_to(100), _schema_with_length(100)]
 Text = Annotated[str, _cut_to(1000), _schema_with_length(1000)]
@@ -55,29 +57,30 @@ Addresses = Annotated[tuple[Address, ...], Field(max_length=MAX_ADDRESSES)]
 NamedValues = Annotated[tuple[tuple[Label, Loss], ...], Field(max_length=MAX_METRICS)]
 PerExpert = Annotated[tuple[T, ...], Field(max_length=MAX_EXPERTS)]
 PerFragment = Annotated[tuple[T, ...], Field(max_length=MAX_FRAGMENTS)]
-# For lists that grow with the peers or the age of a run. A message's size is the tighter bound.
+# For lists that grow with the number of peers or the age of a run. In practice, the limit on the
+# size of a message is reached first.
 Many = Annotated[tuple[T, ...], Field(max_length=MAX_ITEMS)]
 
 
 def clamp_count(value: int) -> int:
-    """Returns the nearest value that a `Count` can have."""
+    """Clamps a value to the range of `Count`."""
     return min(max(value, 0), MAX_COUNT)
 
 
 def clamp_rate(value: float) -> float:
-    """Returns the nearest value that a `Rate` can have."""
+    """Clamps a value to the range of `Rate`."""
     return min(max(0.0, value), MAX_RATE)
 
 
 def loss_or_none(value: float | None) -> float | None:
-    """Returns the loss, or None for one that no message can carry, as after a divergence."""
+    """Returns the loss, or None if it is outside the range of `Loss`, e.g. after divergence."""
     if value is None or not -MAX_LOSS <= value <= MAX_LOSS:
         return None
     return value
 
 
 def valid_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
-    """Returns those of a peer's own addresses that a message can carry."""
+    """Returns the addresses that are valid in a message, up to `MAX_ADDRESSES` of them."""
     valid = [address for address in addresses if _is_valid_address(address)]
     return tuple(valid[:MAX_ADDRESSES])
 

@@ -1,6 +1,7 @@
-"""The trainers' reports of their metrics. Nothing verifies them. No I/O.
+"""The metrics that trainers report about themselves. The reports are not verified. No I/O.
 
-Every view shows `PeerEvaluation.metrics`, so a new metric needs only a call of `Swarm.log`.
+All monitoring outputs display `PeerEvaluation.metrics`, so adding a metric only requires a call to
+`Swarm.log`.
 """
 
 from __future__ import annotations
@@ -14,13 +15,14 @@ from decentra.ids import PeerId
 from decentra.protocol.bounds import Count, Label, Loss, NamedValues, Rate, Seconds, clamp_count
 from decentra.protocol.loss_trend import LossRise
 
-# These belong to the weights that a trainer evaluated last, and all others to its newest step.
+# These metrics describe the weights that a trainer evaluated last. All other metrics describe its
+# latest training step.
 EVALUATED_METRICS = ("held_out_loss", "initial_held_out_loss", "forgetting")
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """The counters of a peer that only grow. Sums and differences stay within their bounds."""
+    """A peer's cumulative counters. Sums and differences are clamped to the range of `Count`."""
 
     TAG: ClassVar[str] = "work"
 
@@ -40,14 +42,14 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class TimeSpent:
-    """The seconds of a trainer's present process, from its first step to its last.
+    """A breakdown of a trainer process's time in seconds, from its first step to its latest.
 
     Attributes:
-        steps_s: In its steps, and whatever else its loop does.
-        rows_s: Waiting for rows.
-        updates_s: Applying updates and handing out deltas.
-        evaluation_s: Evaluating the run's weights.
-        peers_s: Waiting for other peers.
+        steps_s: Time spent in training steps and any other code of the training loop.
+        rows_s: Time spent waiting for training data.
+        updates_s: Time spent applying updates and exporting deltas.
+        evaluation_s: Time spent evaluating the run's weights.
+        peers_s: Time spent waiting for other peers.
     """
 
     steps_s: Seconds = 0.0
@@ -57,7 +59,10 @@ class TimeSpent:
     peers_s: Seconds = 0.0
 
     def fractions(self) -> dict[str, float]:
-        """Returns each part of the whole, by a name such as "steps". Empty without any time."""
+        """Returns each category's fraction of the total time, or {} if no time was recorded.
+
+        The keys are the field names without their unit, such as "steps".
+        """
         total_s = sum(astuple(self))
         parts = asdict(self).items() if total_s else ()
         return {name.removesuffix("_s"): round(part_s / total_s, 4) for name, part_s in parts}
@@ -65,12 +70,12 @@ class TimeSpent:
 
 @dataclass(frozen=True, slots=True)
 class LeftOutRows:
-    """The rows of a public dataset that a trainer's present process could not use.
+    """Statistics on the rows of a public dataset that a trainer process skipped as unusable.
 
     Attributes:
-        num_rows: Their number.
-        num_read: All that it has read.
-        reason: The most frequent one.
+        num_rows: The number of skipped rows.
+        num_read: The total number of rows that the process has read.
+        reason: The most frequent reason for skipping a row.
     """
 
     num_rows: Count
@@ -80,22 +85,22 @@ class LeftOutRows:
 
 @dataclass(frozen=True, slots=True)
 class TrainingStats:
-    """The figures that help people to judge a trainer's held-out loss. None stands for unknown.
+    """Statistics that help users interpret a trainer's held-out loss. None means unknown.
 
     Attributes:
-        num_rows: The rows that it trains on.
-        num_held_out_rows: The rows that it evaluates on.
-        epochs: How often it has passed through its rows, without the rounds that it missed.
-        logged: The newest value of each metric that its loop has logged.
-        general_loss: The loss of the weights that it evaluated last, on a general text.
+        num_rows: The number of training rows.
+        num_held_out_rows: The number of evaluation rows.
+        epochs: The number of passes over the training rows, excluding missed rounds.
+        logged: The latest value of each metric that the training loop has logged.
+        general_loss: The loss of the most recently evaluated weights on a general text.
         initial_general_loss: The loss of the base model on the same text.
-        loss_rise: Set while its training or held-out loss stays far above its best.
-        prompt_format: The format of most of its rows.
-        num_idle_experts: The experts of all layers to which the router has lately sent hardly any
-            of its tokens.
-        num_frozen_bits: The precision to which it has rounded its frozen weights.
-        time_spent: Where its time goes.
-        left_out: Set once it has left out a row of the run's dataset.
+        loss_rise: Set while the training or held-out loss stays far above its minimum.
+        prompt_format: The most common format of the trainer's rows.
+        num_idle_experts: The number of experts, over all layers, to which the router has recently
+            sent almost no tokens.
+        num_frozen_bits: The number of bits to which the frozen weights are quantised.
+        time_spent: A breakdown of the trainer's time.
+        left_out: Set once the trainer has skipped a row of the run's dataset.
     """
 
     num_rows: Count | None = None
@@ -112,12 +117,12 @@ class TrainingStats:
     left_out: LeftOutRows | None = None
 
     def without_losses(self) -> TrainingStats:
-        """Returns these figures without the measurements of any weights but the initial ones."""
+        """Returns a copy without the metrics that were measured on trained weights."""
         return replace(self, logged=(), general_loss=None, loss_rise=None, num_idle_experts=None)
 
     @property
     def forgetting(self) -> float | None:
-        """How much the loss on the general text has risen above that of the base model."""
+        """The increase of the loss on the general text, relative to the base model."""
         if self.general_loss is None or self.initial_general_loss is None:
             return None
         return self.general_loss - self.initial_general_loss
@@ -125,19 +130,19 @@ class TrainingStats:
 
 @dataclass(frozen=True, slots=True)
 class PeerEvaluation:
-    """A trainer's newest losses at one moment, as the host has recorded them.
+    """The host's record of a trainer's latest losses at one point in time.
 
     Attributes:
-        peer: The trainer.
-        name: Its name.
+        peer: The trainer's id.
+        name: The trainer's name.
         time_s: The Unix time of the record.
-        round: The round of the weights that it evaluated last.
-        held_out_loss: Their loss on the trainer's held-out data, if it has any.
+        round: The round of the most recently evaluated weights.
+        held_out_loss: The loss of those weights on the trainer's held-out data, if it has any.
         initial_held_out_loss: The loss of the initial weights on the same data.
-        stats: The trainer's other figures at that time.
-        training_round: The run's round at that time.
-        training_loss: Its recent training loss.
-        work: Its counters.
+        stats: The trainer's other statistics at the time of the record.
+        training_round: The run's round at the time of the record.
+        training_loss: The trainer's recent training loss.
+        work: The trainer's cumulative counters.
         branch: The `RunState.branch` that both rounds belong to.
     """
 
@@ -157,7 +162,7 @@ class PeerEvaluation:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """All values that are known, by name. A logged one does not replace one of the fields."""
+        """All available metrics by name. Built-in metrics take precedence over logged ones."""
         fields = {
             "epochs": self.stats.epochs,
             "loss": self.training_loss,

@@ -1,11 +1,15 @@
-"""How long the next update of a fragment may be, and how many tokens a delta may claim.
+"""Limits on the norm of a fragment's next update and on the token count that a delta may report.
 
-No I/O, no clock, no randomness. `outer.clipping` compares trainers with each other. These limits
-compare with the past, so they also hold for a peer that is alone in a round.
+A fragment is a group of parameters that is synchronised as a unit. `outer.clipping` compares the
+trainers of a round with each other. The limits in this module are based on earlier updates, so they
+also apply to a peer that is the only contributor to a round.
 
-The service writes the limit on the next update into the log. The reducer shortens its update to
-it, the host refuses a longer one, and trainers keep what was cut off for their next deltas. So
-a limit delays honest training, and only `codec.error_decay` loses any of it.
+The service records the limit for the next update in the log. The reducer clips its update to that
+limit, and the host rejects an update that exceeds it. Trainers carry the clipped part over to their
+next deltas. A limit therefore only delays honest training progress, and no progress is lost unless
+`codec.error_decay` is set.
+
+No I/O, no clock, no randomness.
 """
 
 from __future__ import annotations
@@ -19,22 +23,23 @@ from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
 from decentra.ids import experts_of, module_of_fragment
 from decentra.protocol.log import FragmentState
 
-HEADROOM = 4.0  # a limit is this multiple of the moving mean of the updates
-NUM_AVERAGED = 8  # updates in that mean; with `HEADROOM`, a limit grows by at most 3/8 in a round
+HEADROOM = 4.0  # a limit is this multiple of the moving average of the update norms
+NUM_AVERAGED = 8  # window of that average; with `HEADROOM`, a limit grows at most 3/8 per round
 EXPERT_SPREAD = 2.0  # an expert's limit is at most this multiple of the other experts' median
-MIN_SENDERS_TO_OUTVOTE = 3  # with fewer, clipping cannot hold back one of them
+MIN_SENDERS_TO_OUTVOTE = 3  # with fewer senders, clipping cannot restrain an outlier
 MIN_RMS = 1e-12
 
-# Any delta may claim this many tokens, or this fraction of `stop.tokens` if that is less.
+# A delta may always report this many tokens, or this fraction of `stop.tokens` if that is less.
 FREE_TOKENS = 1 << 20
 FREE_FRACTION_OF_RUN = 1 / 8
 
 
 def first_limit(manifest: Manifest) -> Magnitude | None:
-    """Returns the limit on a fragment's first update; None if peers bring their own optimizers.
+    """Returns the limit on a fragment's first update, or None if peers use custom optimizers.
 
-    Adam moves a weight by about the learning rate in a step. A whole fragment moves like a random
-    walk, and a single tensor may move in a straight line.
+    Adam changes a weight by about the learning rate per step. The RMS limit assumes that the
+    fragment as a whole follows a random walk. The peak limit allows a single tensor to move in the
+    same direction at every step.
     """
     learning_rate = manifest.inner_lr
     if not learning_rate:
@@ -46,7 +51,7 @@ def first_limit(manifest: Manifest) -> Magnitude | None:
 
 
 def limit_of(manifest: Manifest, fragment_state: FragmentState) -> Magnitude | None:
-    """Returns the limit on the update that starts from these weights; None if there is none."""
+    """Returns the limit on the fragment's next update, or None if there is no limit."""
     if not manifest.outer.clipping or manifest.is_sync:  # `outer.slices` limits each delta
         return None
     return fragment_state.limit or first_limit(manifest)
@@ -58,13 +63,13 @@ def next_limit(
     update: Magnitude,
     others: Sequence[Magnitude] = (),
 ) -> Magnitude | None:
-    """Returns the limit on the update after this one.
+    """Returns the limit that applies after the given update has been committed.
 
     Args:
-        manifest: The run's rules.
-        fragment_state: The fragment before this update.
-        update: The length of this update.
-        others: From `limits_of_other_experts`.
+        manifest: The run's configuration.
+        fragment_state: The state of the fragment before the update.
+        update: The norm of the update.
+        others: The result of `limits_of_other_experts`.
     """
     limit = limit_of(manifest, fragment_state)
     if not manifest.outer.clipping or manifest.is_sync or not update.rms:
@@ -89,15 +94,17 @@ def limits_of_other_experts(
     sender_shares: Sequence[Collection[int]],
     trained_experts: Collection[int],
 ) -> list[Magnitude]:
-    """Returns the limits of other peers' experts, if an expert has too few senders to outvote one.
+    """Returns the limits of other peers' experts, which cap the limit of the updated expert.
 
-    Without them, such a sender could raise its own limit round by round.
+    The result is empty unless the fragment contains experts and the update has too few senders for
+    clipping to restrain an outlier. Without this cap, such a sender could raise its own limit round
+    by round.
 
     Args:
-        updated: The fragment that gets an update.
+        updated: The state of the fragment that is being updated.
         fragment_states: All fragments of the run.
         sender_shares: The experts of each peer whose delta is in that update.
-        trained_experts: The experts that present peers train.
+        trained_experts: The experts that connected peers train.
     """
     if not _experts_in(updated) or len(sender_shares) >= MIN_SENDERS_TO_OUTVOTE:
         return []
@@ -111,7 +118,7 @@ def _experts_in(fragment_state: FragmentState) -> Sequence[int]:
 
 
 def _rounded(length: float) -> float:
-    """Clamps a length and rounds it to three digits, which keeps the log short."""
+    """Clamps a norm and rounds it to three significant digits, which keeps the log small."""
     clamped = min(max(length, MIN_RMS), MAX_RMS)
     return float(f"{clamped:.3g}")
 
@@ -119,7 +126,8 @@ def _rounded(length: float) -> float:
 def max_tokens(manifest: Manifest, fragment_state: FragmentState) -> int:
     """Returns the maximum number of tokens that one delta of this fragment adds to the log.
 
-    A claim beyond it counts as this many, so one claim cannot end a run that has `stop.tokens`.
+    Larger reported counts are capped at this value, so that a single false report cannot end a run
+    that has a `stop.tokens` budget.
     """
     free_tokens = FREE_TOKENS
     if manifest.stop.tokens is not None:

@@ -1,9 +1,10 @@
-"""Decides which earlier states of a run led to its current weights. No I/O.
+"""Determines which earlier states of a run are ancestors of its current weights. No I/O.
 
 A run's history can branch in two ways:
 
-- A rollback discards rounds on purpose and begins a new *branch*. Branches are numbered from 0.
-- A term that starts from an old backup does not have the commits that were made after the backup.
+- A rollback deliberately discards rounds and starts a new *branch*. Branches are numbered from 0.
+- A host that starts from an old backup begins a term (a period in which one host process writes the
+  log) without the commits that were made after the backup.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ class BranchPoint:
 
     Attributes:
         restored_round: The round whose weights were restored.
-        first_round: The run's round directly after the rollback. It equals `restored_round` in a
-            sync run, while an async run never lowers its round.
+        first_round: The run's round directly after the rollback. In a synchronous run it equals
+            `restored_round`. In an asynchronous run the round number never decreases.
     """
 
     restored_round: Count
@@ -41,13 +42,13 @@ class CommitId:
 def is_ancestor(
     branch_points: Sequence[BranchPoint], branch: int, number: int, *, of_round: int
 ) -> bool:
-    """Returns whether the weights of round `number` on `branch` led to those of `of_round`.
+    """Returns whether round `number` on `branch` is an ancestor of the run's round `of_round`.
 
     Args:
         branch_points: The run's rollbacks, oldest first.
-        branch: The number of rollbacks that preceded the weights in question.
-        number: The round of these weights.
-        of_round: A round of the run. A round is its own ancestor.
+        branch: The branch of the candidate ancestor, i.e. the number of rollbacks before it.
+        number: The round of the candidate ancestor.
+        of_round: The round of the descendant. A round is its own ancestor.
     """
     last_round = of_round
     for later_branch, point in reversed(list(enumerate(branch_points, start=1))):

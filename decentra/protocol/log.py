@@ -1,10 +1,14 @@
-"""The log of a run: what the averaging service has decided. No I/O, clock, randomness or keys.
+"""The entries of a run's log, which records the decisions of the averaging service.
 
-Weights are a fold of the log: those after entry n are those after entry n - 1 plus the updates that
-entry n names. An encoded entry is its number, the hash of the entry before it, its tag, and its
-fields as canonical JSON, separated by spaces. So the newest hash commits to the whole log.
+The log determines the weights: the weights after entry n are the weights after entry n - 1 plus the
+updates that entry n references. An encoded entry consists of its number, the hash of the previous
+entry, its tag, and its fields as canonical JSON, separated by spaces. The latest hash therefore
+authenticates the whole log.
 
-A `Snapshot` stands for all entries before it. Each term begins with one.
+A `Snapshot` summarises all earlier entries. Each term (a period in which one host process writes
+the log) begins with a snapshot.
+
+No I/O, clock, randomness or keys.
 """
 
 from __future__ import annotations
@@ -62,8 +66,8 @@ from decentra.protocol.messages import (
 from decentra.protocol.shards import DealtShard
 
 MAX_ENTRY_BYTES = 8 << 20
-MAX_NUMBER_DIGITS = 15  # an entry's number is then a `Count`
-MAX_SNAPSHOT_HEAD_BYTES = 4096  # up to the end of its certificate
+MAX_NUMBER_DIGITS = 15  # so that an entry's number fits in a `Count`
+MAX_SNAPSHOT_HEAD_BYTES = 4096  # a snapshot's certificate ends within this many bytes
 
 _CERTIFICATE = re.compile(rb'"certificate":"((?:[0-9a-f]{2})+)"')
 MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash and tag
@@ -74,13 +78,14 @@ MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash
 
 @dataclass(frozen=True, slots=True)
 class Rights:
-    """What a peer's invite allows.
+    """The permissions that a peer's invite grants.
 
     Attributes:
-        invite: The id of the invite; empty if the peer came without one.
-        is_personal: The invite admits no other peer.
-        is_trusted: The peer may reduce.
-        max_experts: It may own this many experts, of its own choice; 0 for the usual share.
+        invite: The id of the invite; empty if the peer joined without one.
+        is_personal: Whether the invite is valid for this peer only.
+        is_trusted: Whether the peer may act as a reducer.
+        max_experts: The number of experts that the peer may choose freely; 0 if it gets the default
+            expert subset.
     """
 
     invite: Label = ""
@@ -94,9 +99,9 @@ NO_RIGHTS = Rights()
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """A peer has joined the run, or a member has used another invite.
+    """Records that a peer has joined the run, or that a member has used another invite.
 
-    A newcomer gets the name and the experts of the member that it `replaces`.
+    If `replaces` is set, the new peer inherits the name and the experts of that member.
     """
 
     TAG: ClassVar[str] = "admitted"
@@ -110,7 +115,7 @@ class Admitted:
 
 @dataclass(frozen=True, slots=True)
 class InviteClosed:
-    """An invite admits no more peers. Those that came with it stay."""
+    """Closes an invite to new peers. Peers that have already joined with it remain members."""
 
     TAG: ClassVar[str] = "invite-closed"
 
@@ -119,7 +124,7 @@ class InviteClosed:
 
 @dataclass(frozen=True, slots=True)
 class Advertised:
-    """The averaging service has these addresses. Peers that have lost it learn them by gossip."""
+    """Records the averaging service's addresses. Disconnected peers receive them via gossip."""
 
     TAG: ClassVar[str] = "advertised"
 
@@ -128,7 +133,7 @@ class Advertised:
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """A trainer has these experts from now on."""
+    """Assigns experts to a trainer, replacing its previous assignment."""
 
     TAG: ClassVar[str] = "placed"
 
@@ -138,7 +143,7 @@ class Placed:
 
 @dataclass(frozen=True, slots=True)
 class Declared:
-    """A trainer's deltas come from rows of this format from now on, by its own account."""
+    """Records the self-reported prompt format of the rows behind a trainer's subsequent deltas."""
 
     TAG: ClassVar[str] = "declared"
 
@@ -148,7 +153,7 @@ class Declared:
 
 @dataclass(frozen=True, slots=True)
 class Dealt:
-    """These shards of the run's dataset have these readers and positions from now on."""
+    """Records new readers and read positions for shards of the run's dataset."""
 
     TAG: ClassVar[str] = "dealt"
 
@@ -157,7 +162,7 @@ class Dealt:
 
 @dataclass(frozen=True, slots=True)
 class Revocation:
-    """The organiser has revoked a peer or an invite. `subject` is its id."""
+    """Records that the organiser has revoked the peer or invite whose id is `subject`."""
 
     TAG: ClassVar[str] = "revocation"
 
@@ -173,11 +178,11 @@ class CommittedDelta:
         peer: The trainer.
         process: See `DeltaId`.
         sequence_number: See `DeltaId`.
-        num_tokens: The tokens that were counted, in the fragment that has the most.
-        is_clipped: The delta was clipped in at least one fragment.
-        kept: The mean of `IncludedDelta.kept` over its fragments, by their sizes.
-        num_credited_tokens: The tokens that this commit adds to the trainer's total. The fragments
-            of a delta may be in several commits, and only one of these credits its tokens.
+        num_tokens: The delta's token count, as the maximum over its fragments.
+        is_clipped: Whether the delta was clipped in at least one fragment.
+        kept: The mean of `IncludedDelta.kept` over the delta's fragments, weighted by size.
+        num_credited_tokens: The tokens that this commit adds to the trainer's total. A delta's
+            fragments may be spread over several commits, and only one of them credits the tokens.
     """
 
     peer: PeerId
@@ -198,15 +203,17 @@ class Update:
         update: The digest of the update's packet.
         num_bytes: The size of that packet.
         weights: The digest of the weights after the update.
-        senders: Its deltas, as indices into `Commit.senders`.
-        tokens: Its tokens: one count for each expert of the fragment, or one in all.
-        num_credited_tokens: What it adds to a run without a dense module, see `num_tokens`.
-        reducer: The peer that made it.
-        step_fraction: Below 1 if the update was shortened. It has this fraction of each delta, and
-            the trainers send the rest later.
-        limit: The limit on the fragment's next update, see `limits`.
-        residual: The digest of what the codec left out, if anything. The reducer keeps that blob,
-            and the next update includes it.
+        senders: The merged deltas, as indices into `Commit.senders`.
+        tokens: The token count of each expert in the fragment, or a single count if the fragment
+            has no experts.
+        num_credited_tokens: The tokens that the update adds to the total of a run without a dense
+            module. See `num_tokens`.
+        reducer: The peer that computed the update.
+        step_fraction: The factor by which the update was scaled down, or 1. The update contains
+            this fraction of each delta, and the trainers send the rest later.
+        limit: The limit on the norm of the fragment's next update. See `limits`.
+        residual: The digest of the compression error, if there is any. The reducer stores this
+            blob, and it is added to the next update (error feedback).
     """
 
     fragment: FragmentId
@@ -224,9 +231,10 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """These updates count, at most one for each fragment. No delta is ever committed twice.
+    """Commits updates to the weights, at most one per fragment. No delta is committed twice.
 
-    In a sync run, a commit has all updates of a round, and `round` is its number.
+    In a synchronous run, a commit contains all updates of a round, and `round` is the number of
+    that round.
     """
 
     TAG: ClassVar[str] = "commit"
@@ -238,20 +246,20 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """The expected number of trainers has come, or the organiser goes on without them."""
+    """Records that the expected trainers have joined, or that the organiser ended the wait."""
 
     TAG: ClassVar[str] = "started"
 
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """A name on the roster of a sync run, see `roster`.
+    """An entry in the roster, the list of trainers that a synchronous run waits for. See `roster`.
 
     Attributes:
-        name: The name of a trainer, which may be yet to come.
-        invite: The id of the invite that the host printed for it, if any.
-        data_size: What it has declared; None until it has come.
-        is_excused: Rounds go on without it, until it connects again.
+        name: The name of the trainer, which may not have joined yet.
+        invite: The id of the invite that the host printed for this trainer, if any.
+        data_size: The amount of data that the trainer has declared; None until it has joined.
+        is_excused: Whether rounds proceed without this trainer until it reconnects.
     """
 
     TAG: ClassVar[str] = "participant"
@@ -263,15 +271,16 @@ class Participant:
 
     @property
     def size(self) -> int:
-        """Its rows, or its steps if it does not know them; 0 until it has come."""
+        """The number of rows, or of steps if the rows are unknown; 0 until the trainer joins."""
         return 0 if self.data_size is None else self.data_size.num_rows or self.data_size.num_steps
 
 
 @dataclass(frozen=True, slots=True)
 class Allowed:
-    """The organiser lets the deltas of the trainer with this name count without clipping.
+    """Records that the organiser has exempted the named trainer's deltas from clipping.
 
-    That ends when it is revoked, and in a sync run when it declares more steps than before.
+    The exemption ends when the trainer is revoked. In a synchronous run, it also ends when the
+    trainer declares more steps than before.
     """
 
     TAG: ClassVar[str] = "allowed"
@@ -281,14 +290,14 @@ class Allowed:
 
 @dataclass(frozen=True, slots=True)
 class ClosedRound:
-    """A round of slices that is in the run's weights.
+    """A completed round of a synchronous run.
 
     Attributes:
-        weights: The `digest_of_all` of the weights after it.
-        kept: For each participant so far, the fraction of its slice that counts; None if it
-            missed the round.
-        sizes: For each of them, the `Participant.size` that its slice was cut from.
-        num_bytes: The size of its updates.
+        weights: The `digest_of_all` of the weights after the round.
+        kept: For each participant that was on the roster, the fraction of its slice (its local
+            steps for the round) that was merged; None if it missed the round.
+        sizes: For each of these participants, its `Participant.size` at the time of the round.
+        num_bytes: The total size of the round's updates.
     """
 
     weights: Digest
@@ -299,13 +308,13 @@ class ClosedRound:
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """A participant has validated the weights of a closed round, see `results`.
+    """A participant's validation losses for the weights of a closed round. See `results`.
 
     Attributes:
         name: The participant.
         round: The round; 0 for the initial weights.
-        loss: Their loss on its held-out rows, if it has any.
-        general_loss: Their loss on a general text, if the model was pretrained.
+        loss: The loss on the participant's held-out rows, if it has any.
+        general_loss: The loss on a general text, if the model was pretrained.
     """
 
     TAG: ClassVar[str] = "score"
@@ -318,7 +327,7 @@ class Score:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The round whose weights a sync run hands over, and for people the reason."""
+    """The round selected as the final model of a synchronous run, with a human-readable reason."""
 
     round: Count
     reason: Text
@@ -326,18 +335,18 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """Fragments go back to earlier weights. Deltas that were offered before this are void.
+    """Restores fragments to earlier weights, and invalidates all deltas that were sent before.
 
     Attributes:
-        weights: The digests of the weights to go back to.
-        reason: For people.
-        keeps_progress: Trainers keep what they have trained since their last merged delta.
-            Otherwise they drop it.
-        round: In a sync run, the round that all fragments go back to.
-        lr_factor: The recipe multiplies its learning rate by this from now on. None leaves the
-            factor as it is.
-        restored_round: In an async run, the round whose weights the organiser has restored. The
-            run's own round does not go back.
+        weights: The digest of the weights to restore, for each affected fragment.
+        reason: A human-readable explanation.
+        keeps_progress: Whether trainers keep their local progress since their last merged delta. If
+            False, they discard it.
+        round: In a synchronous run, the round to which all fragments are restored.
+        lr_factor: The factor that the recipe applies to its learning rate from now on. None leaves
+            the factor unchanged.
+        restored_round: In an asynchronous run, the round whose weights the organiser has restored.
+            The run's round number does not decrease.
     """
 
     TAG: ClassVar[str] = "rollback"
@@ -352,7 +361,7 @@ class Rollback:
 
 @dataclass(frozen=True, slots=True)
 class Stopping:
-    """The run is ending. Trainers make no more steps, and offer their last deltas."""
+    """Starts the shutdown of the run. Trainers stop training and send their final deltas."""
 
     TAG: ClassVar[str] = "stopping"
 
@@ -361,11 +370,11 @@ class Stopping:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The run is over. Its weights stay as they are, unless `Resumed` or `Staged` follows.
+    """Ends the run. The weights are final unless a `Resumed` or `Staged` entry follows.
 
     Attributes:
-        reason: For people.
-        result: In a sync run, what its scores lead to.
+        reason: A human-readable explanation.
+        result: In a synchronous run, the round that was selected from the validation losses.
     """
 
     TAG: ClassVar[str] = "ended"
@@ -376,10 +385,10 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """The organiser continues a run that has ended.
+    """Records that the organiser has resumed a run that had ended.
 
-    A run with stages continues its present stage. In any other run, the manifest's `stop` counts
-    from `point`.
+    A run with stages continues its current stage. In any other run, the budget in the manifest's
+    `stop` section is measured from `point`.
     """
 
     TAG: ClassVar[str] = "resumed"
@@ -389,12 +398,12 @@ class Resumed:
 
 @dataclass(frozen=True, slots=True)
 class Staged:
-    """A new stage begins. If the run has ended, it continues.
+    """Starts a new stage, and resumes the run if it has ended.
 
     Attributes:
         plan: The result of `StageSpec.encode`.
         signature: The run key's signature of `plan`, so that a host cannot invent a stage.
-        start: The run's counts, from which the stage's budget counts.
+        start: The run's round and token counts, from which the stage's budget is measured.
     """
 
     TAG: ClassVar[str] = "staged"
@@ -413,22 +422,25 @@ def stages_in(entry: Entry) -> tuple[Staged, ...]:
 
 @dataclass(frozen=True, slots=True)
 class FragmentState:
-    """The state of one fragment, as it follows from the log.
+    """The state of one fragment, derived from the log.
 
     Attributes:
         fragment: The fragment.
-        weights: The digest of its weights.
-        entry: The number of the entry that gave it these weights.
-        num_updates: How many updates it has had.
-        tokens: The tokens of all these: one count for each expert, or one in all.
-        num_bytes: The size of its newest update.
-        num_rollbacks: How often its weights went back.
-        num_resets: How many of these rollbacks made the trainers drop their progress.
-        round: The round of its newest update, in a sync run or without a dense module.
-        num_credited_tokens: Without a dense module, the sum of `Update.num_credited_tokens`.
-        limit: The limit that its newest update set. Read it with `limits.limit_of`.
-        reducer: The reducer of its newest update.
-        residual: The residual of that update.
+        weights: The digest of the fragment's weights.
+        entry: The number of the log entry that produced these weights.
+        num_updates: The number of updates applied so far.
+        tokens: The total tokens of these updates: one count per expert, or a single count if the
+            fragment has no experts.
+        num_bytes: The size of the latest update.
+        num_rollbacks: The number of times that the fragment was rolled back.
+        num_resets: The number of these rollbacks in which trainers discarded their local progress.
+        round: The round of the latest update. Only used in synchronous runs and in runs without a
+            dense module.
+        num_credited_tokens: In a run without a dense module, the sum of
+            `Update.num_credited_tokens`.
+        limit: The norm limit that the latest update set. Read it with `limits.limit_of`.
+        reducer: The reducer of the latest update.
+        residual: The residual of the latest update. See `Update`.
     """
 
     fragment: FragmentId
@@ -452,18 +464,20 @@ class FragmentState:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """An admitted peer, as it follows from the log.
+    """The state of an admitted peer, derived from the log.
 
     Attributes:
-        peer: Its id.
-        role: Its role.
-        name: Its name, which no other member's resembles.
-        rights: What its newest invite allows.
-        experts: The experts that it trains.
-        contributed: The number of commits up to its newest delta; 0 if it has none in the log.
-        earlier_rights: Those of the invites that it used before.
+        peer: The peer's id.
+        role: The peer's role.
+        name: The peer's name, which cannot be confused with the name of another member.
+        rights: The permissions from the invite that the peer used most recently.
+        experts: The experts that the peer trains.
+        contributed: The run's commit count when the peer's latest delta was merged; 0 if none has
+            been merged.
+        earlier_rights: The permissions from the invites that the peer used earlier.
         prompt_format: See `Declared`.
-        num_tokens: The tokens of its merged deltas, including rounds that were rolled back later.
+        num_tokens: The tokens of the peer's merged deltas, including rounds that were later rolled
+            back.
     """
 
     peer: PeerId
@@ -478,20 +492,21 @@ class Member:
 
     @property
     def all_rights(self) -> tuple[Rights, ...]:
-        """The rights of each invite that it has used, oldest first."""
+        """The permissions from each invite that the peer has used, oldest first."""
         return (*self.earlier_rights, self.rights)
 
     def has_used(self, invite: str) -> bool:
-        """Returns whether it has used the invite with this id."""
+        """Returns whether the peer has used the invite with this id."""
         return any(rights.invite == invite for rights in self.all_rights)
 
 
 @dataclass(frozen=True, slots=True)
 class MergedDelta:
-    """A peer's newest delta of a fragment in the log. See `DeltaId` and `Update`.
+    """A peer's most recently merged delta for one fragment. See `DeltaId` and `Update`.
 
     Attributes:
-        num_since_stop: How many of its deltas of the fragment were merged since `Stopping`.
+        num_since_stop: The number of the peer's deltas for this fragment that were merged after the
+            `Stopping` entry.
     """
 
     process: Label
@@ -502,17 +517,17 @@ class MergedDelta:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The whole state of a run. Except for the first, each has what the entries before it lead to.
+    """The complete state of a run. Every snapshot but the first summarises the entries before it.
 
     Attributes:
         term: The term of this entry and the following ones.
-        certificate: The run key's signed statement that names the term's service key.
-        host: The storage peer beside that service.
+        certificate: The statement, signed by the run key, that certifies the term's service key.
+        host: The storage peer that runs alongside the service.
         fragment_states: The states of all fragments.
         members: The admitted peers, oldest first.
-        merged_deltas: Each peer's newest deltas, with the indices of their fragments.
+        merged_deltas: Each peer's most recently merged deltas, with the indices of their fragments.
         num_commits: The number of commits so far.
-        invite_uses: How many peers came with each invite.
+        invite_uses: The number of peers that joined with each invite.
         closed_invites: See `InviteClosed`.
         revoked: The ids of revoked peers and invites.
         addresses: See `Advertised`.
@@ -522,18 +537,18 @@ class Snapshot:
         has_started: See `Started`.
         participants: The roster, oldest first.
         allowed: See `Allowed`.
-        closed_rounds: The rounds of slices, from the first on.
-        first_missing_round: The first of those whose updates the host lacked when its term began;
-            0 if it lacked the initial weights. See `RunState.kept_rounds`.
-        scores: Those of the closed rounds.
+        closed_rounds: All completed rounds of a synchronous run, oldest first.
+        first_missing_round: The first closed round whose updates the host did not have when its
+            term began; 0 if the initial weights were missing. See `RunState.kept_rounds`.
+        scores: The validation losses of the closed rounds.
         result: See `Ended`.
         lr_factor: See `Rollback`.
-        stages: The stages after the manifest's, oldest first.
+        stages: The stages that follow the manifest's initial stage, oldest first.
         milestones: See `RunState`.
         num_dealt_shards: See `shards.ShardTable`.
         unfinished_shards: See `shards.ShardTable`.
         branch_points: The rollbacks of the whole model, oldest first.
-        last_commits: The last commit of each recent term that has any, oldest first.
+        last_commits: The last commit of each recent term that has commits, oldest first.
     """
 
     TAG: ClassVar[str] = "snapshot"
@@ -605,28 +620,28 @@ class NumberedEntry:
 
 @dataclass
 class HashChain:
-    """The number and the hash of the newest entry of a log. Writers and readers each keep one."""
+    """The number and hash of a log's latest entry. Each writer and reader has its own instance."""
 
     number: int = 0
     digest: Digest = NO_ENTRY_HASH
 
     def append(self, entry: Entry) -> bytes:
-        """Moves the chain on to a new entry, and returns that entry's encoding."""
+        """Advances the chain by a new entry, and returns the encoded entry."""
         encoded = f"{self.number + 1} {self.digest} ".encode() + serialization.pack(entry)
         self.number += 1
         self.digest = digest_of(encoded)
         return encoded
 
     def accept(self, encoded: bytes, *, may_skip: bool = False) -> NumberedEntry:
-        """Checks that an entry is the next one, and moves the chain on to it.
+        """Checks that an entry is the next one in the chain, and advances the chain to it.
 
         Args:
-            encoded: What `append` returned. The caller has verified its signature.
-            may_skip: Also accept a later snapshot, which stands for the entries before it.
+            encoded: An entry as returned by `append`. The caller must have verified its signature.
+            may_skip: Whether to also accept a later snapshot, which replaces the skipped entries.
 
         Raises:
-            IntegrityError: It is not the next entry.
-            RejectedPayload: Its fields are malformed.
+            IntegrityError: The entry does not follow the latest entry of the chain.
+            RejectedPayload: The entry's fields are malformed.
         """
         number, previous_hash, entry = parse_entry(encoded)
         is_next = number == self.number + 1 and previous_hash == self.digest
@@ -643,7 +658,7 @@ class HashChain:
 
 
 def parse_entry(encoded: bytes) -> tuple[int, str, Entry]:
-    """Returns the number of an encoded entry, the hash of the entry before it, and the entry.
+    """Parses an encoded entry, and returns its number, the previous entry's hash and the entry.
 
     Raises:
         IntegrityError: The bytes do not begin with a number.
@@ -656,7 +671,7 @@ def parse_entry(encoded: bytes) -> tuple[int, str, Entry]:
 
 
 def link_of(encoded: bytes) -> tuple[int, str]:
-    """Returns the number of an encoded entry and the hash before it, without parsing its fields.
+    """Returns an encoded entry's number and the previous entry's hash, without parsing its fields.
 
     Raises:
         IntegrityError: The bytes do not begin with a number.
@@ -668,25 +683,25 @@ def link_of(encoded: bytes) -> tuple[int, str]:
 
 
 def is_snapshot(signed: bytes) -> bool:
-    """Returns whether a signed entry is a snapshot. It verifies nothing."""
+    """Returns whether a signed entry is a snapshot, without verifying the entry."""
     _number, _previous_hash, packed = _split(without_signature(signed[:MAX_HEADER_BYTES]))
     tag, _, _fields = packed.partition(b" ")
     return tag == Snapshot.TAG.encode()
 
 
 def certificate_in(signed: bytes) -> bytes:
-    """Returns the certificate of a signed snapshot without parsing it, or else nothing."""
+    """Extracts the certificate of a signed snapshot without parsing it. Returns b"" if absent."""
     found = _CERTIFICATE.search(signed[:MAX_SNAPSHOT_HEAD_BYTES])
     return bytes.fromhex(found[1].decode()) if found else b""
 
 
 def signed_after(signed_entries: Iterable[bytes], after: int) -> list[bytes]:
-    """Returns the signed entries whose numbers exceed `after`. It verifies nothing."""
+    """Returns the signed entries whose numbers exceed `after`, without verifying them."""
     return [signed for signed in signed_entries if link_of(without_signature(signed))[0] > after]
 
 
 def without_signature(signed: bytes) -> bytes:
-    """Returns the encoding of a signed entry, without the signature. It verifies nothing."""
+    """Strips the signature from a signed entry, without verifying it."""
     return signed[SIGNATURE_BYTES:]
 
 
@@ -696,16 +711,16 @@ def _split(encoded: bytes) -> tuple[bytes, bytes, bytes]:
     return number, previous_hash, packed
 
 
-# ---------------------------------------------------------------- the fold
+# ---------------------------------------------------------------- applying entries
 
 
 def fragment_states_after(
     fragment_states: Mapping[FragmentId, FragmentState], number: int, entry: Entry
 ) -> dict[FragmentId, FragmentState]:
-    """Returns the new states of the fragments that an entry moves.
+    """Returns the new states of the fragments whose weights an entry changes.
 
     Args:
-        fragment_states: The states before the entry. Fragments that are not in it are ignored.
+        fragment_states: The states before the entry. Fragments without a state are ignored.
         number: The number of the entry.
         entry: The entry.
     """
@@ -730,13 +745,18 @@ def fragment_states_after(
 def _updated(
     before: FragmentState, number: int, update: Update, run_round: int | None
 ) -> FragmentState:
-    """`run_round` is the run's round before the entry; None if a dense module counts the rounds."""
-    # Each peer updates the buffers at its own time, which would count one round for each peer.
+    """Returns the state of a fragment after an update.
+
+    `run_round` is the run's round before the entry, or None if the rounds are counted by the
+    updates of a dense module.
+    """
+    # Peers update the buffers at different times. Counting these updates would add one round per
+    # peer.
     if run_round is None or module_of_fragment(update.fragment) in BUFFER_MODULES:
         own_round = 0
     else:
         own_round = max(run_round, before.round + 1)
-    # Before its first update, a fragment has a single count, however many experts it has.
+    # Before its first update, a fragment has one token count regardless of its number of experts.
     counts = zip_longest(before.tokens, update.tokens, fillvalue=0)
     return FragmentState(
         fragment=update.fragment,
@@ -775,7 +795,7 @@ def _rolled_back(
 
 
 def digest_of_all(weights: Mapping[FragmentId, Digest]) -> Digest:
-    """Returns one digest for the weights of all fragments."""
+    """Returns a single digest that identifies the weights of all fragments."""
     return digest_of("".join(digest for _, digest in sorted(weights.items())).encode())
 
 
@@ -785,12 +805,13 @@ def has_dense_module(fragments: Iterable[FragmentId]) -> bool:
 
 
 def num_rounds(fragment_states: Collection[FragmentState]) -> int:
-    """Returns the number of rounds of a run. Only in a sync run does a rollback lower it.
+    """Returns the number of rounds of a run. A rollback lowers it only in a synchronous run.
 
-    With a dense module, the rounds are the updates of its slowest fragment. Without one, they are a
-    logical clock: an update of a fragment that is behind the run's round catches up with it, and an
-    update of a fragment that is in that round already opens the next. So the clock follows the
-    fastest peer that is present, and experts without a trainer hold nothing up.
+    If the run has a dense module, this is the smallest number of updates of any dense fragment.
+    Otherwise the round is a logical clock. An update of a fragment that is behind the run's round
+    moves the fragment to that round. An update of a fragment that is already in that round starts
+    the next one. The clock therefore follows the fastest connected peer, and experts without a
+    trainer do not block it.
 
     Args:
         fragment_states: The states of all fragments of the run.
@@ -804,8 +825,9 @@ def num_rounds(fragment_states: Collection[FragmentState]) -> int:
 def num_tokens(fragment_states: Collection[FragmentState]) -> int:
     """Returns the number of trained tokens in the log, each counted once.
 
-    With a dense module, these are the tokens of its slowest fragment. Without one, the coordinator
-    credits a peer's tokens to one of its fragments, the first one of its lowest expert.
+    If the run has a dense module, this is the smallest token count of any dense fragment. Otherwise
+    the coordinator credits each peer's tokens to the first fragment of its lowest-numbered expert,
+    and this is the sum of the credited tokens.
 
     Args:
         fragment_states: The states of all fragments of the run.
@@ -820,11 +842,11 @@ def _dense_states(fragment_states: Iterable[FragmentState]) -> list[FragmentStat
     return [state for state in fragment_states if module_of_fragment(state.fragment) == DENSE]
 
 
-# ---------------------------------------------------------------- what became of a delta
+# ---------------------------------------------------------------- the status of a delta
 
 
 def updates_in(entry: Entry) -> list[tuple[Update, list[CommittedDelta]]]:
-    """Returns the updates in an entry, each with its deltas. Only a commit has any."""
+    """Returns the updates in an entry, each with its deltas. Only commits contain updates."""
     if not isinstance(entry, Commit):
         return []
     updates = []
@@ -843,23 +865,23 @@ def merged_deltas_in(entry: Entry) -> Iterator[tuple[PeerId, FragmentId, MergedD
 
 
 class Fate(Enum):
-    """The status of a delta, as it follows from the log."""
+    """The status of a delta, derived from the log."""
 
-    OPEN = "open"  # it can still be merged
+    OPEN = "open"  # the delta can still be merged
     MERGED = "merged"
-    VOID = "void"  # it cannot be merged with this delta id
+    VOID = "void"  # the delta can no longer be merged under this delta id
 
 
 def fate(delta: DeltaId, fragment_state: FragmentState, newest: MergedDelta | None) -> Fate:
-    """Returns what has become of a delta.
+    """Returns whether a delta is still open, has been merged, or is void.
 
-    The fate follows from the state after an entry alone. So peers that read every entry, and those
-    that skip some, agree with the service.
+    The result depends only on the current state, not on the entries that led to it. Peers that skip
+    entries therefore reach the same result as the service and as peers that read every entry.
 
     Args:
-        delta: The delta's delta id.
-        fragment_state: The state of its fragment.
-        newest: The newest delta of the same peer and fragment in the log.
+        delta: The id of the delta.
+        fragment_state: The state of the delta's fragment.
+        newest: The most recently merged delta of the same peer and fragment.
     """
     if (
         newest is not None

@@ -1,10 +1,10 @@
-"""Tells when a training has gone wrong: its loss stays far above its best. No I/O, no clock.
+"""Detects divergence or overfitting, i.e. a loss that stays far above its minimum.
 
-Each trainer follows its own losses, because only it sees them all. `status`, `pull` and
-`simulate` warn if at least half of the peers see a rise.
+Each trainer tracks its own losses, because no other party sees all of them. `status`, `pull` and
+`simulate` print a warning if at least half of the peers detect a rise.
 
-A trainer that restarts forgets its best loss, and a `Trainer` reports one only every
-`logging_steps`.
+There are two limitations: a trainer loses its minimum when it restarts, and a `Trainer` reports a
+loss only every `logging_steps` steps. No I/O, no clock.
 """
 
 from __future__ import annotations
@@ -19,18 +19,26 @@ from decentra.protocol.bounds import MAX_LOSS, Count, Loss
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.runtime.units import format_some
 
-# A loss jumps after each update and falls until the next, so a window has whole rounds.
+# The loss jumps after each update and falls until the next one, so windows span whole rounds.
 MIN_WINDOW_STEPS = 10
 NUM_HIGH_WINDOWS = 2
-# A high window exceeds the lowest one by this fraction of the first loss, and by the noise.
+# A window is high if its mean exceeds the lowest mean by this fraction of the first loss, plus the
+# noise.
 MIN_RISE = 0.25
-# The noise of one loss is this multiple of the mean step upwards: about three standard deviations.
+# The noise of a single loss value is estimated as this multiple of the mean increase between
+# consecutive values, which is about three standard deviations.
 NOISE_FACTOR = 6.0
 
 
 @dataclass(frozen=True, slots=True)
 class LossRise:
-    """A peer's lowest mean loss over a window of rounds, the round of that, and its newest mean."""
+    """A detected rise in a peer's loss.
+
+    Attributes:
+        lowest: The lowest mean loss of any window of rounds.
+        best_round: The round at which that window ended.
+        newest: The mean loss of the latest window.
+    """
 
     lowest: Loss
     best_round: Count
@@ -38,7 +46,7 @@ class LossRise:
 
 
 class LossTrend:
-    """Follows the means of one loss over windows of rounds. A rollback starts it anew."""
+    """Tracks the mean of a loss over windows of rounds. A rollback resets the history."""
 
     def __init__(self) -> None:
         self._start()
@@ -54,11 +62,15 @@ class LossTrend:
 
     @property
     def rise(self) -> LossRise | None:
-        """None while the loss is near its best. One that can be negative has no known scale."""
+        """The detected rise, or None while the loss is near its minimum.
+
+        Also None if the minimum is negative, because such a loss has no known scale.
+        """
         if self._best is None or self._best.losses.value < 0:
             return None
         recent = self._closed.copy()
-        # No round follows the last one, so a window counts once it is about as long as the others.
+        # The run's final window is never closed, so the open window is included as soon as it has
+        # about as many values as the previous one.
         if self._window.losses.count >= max(1, recent[-1].count - 1):
             recent.append(self._window.losses)
         if any(mean.value <= self._threshold for mean in recent):
@@ -66,7 +78,7 @@ class LossTrend:
         return LossRise(self._best.losses.value, self._best.round, recent[-1].value)
 
     def add_step(self, loss: float, step: int, round_number: int) -> None:
-        """Notes a training loss. Steps may be left out, as is one that has overflowed."""
+        """Records a training loss. Callers may skip steps, and a non-finite loss is ignored."""
         if not math.isfinite(loss):
             return
         window = self._window
@@ -75,7 +87,7 @@ class LossTrend:
         self._add(loss, round_number)
 
     def add_evaluation(self, loss: float, round_number: int) -> None:
-        """Notes a held-out loss, which is a window by itself."""
+        """Records a held-out loss. Each evaluation forms a separate window."""
         self._add(loss if math.isfinite(loss) else MAX_LOSS, round_number)
         self._close_window()
 
@@ -124,10 +136,10 @@ class _Window:
 
 
 def describe_divergence(rises: Mapping[str, LossRise | None]) -> str:
-    """Returns a warning, or "" for a healthy run.
+    """Returns a warning if the loss has risen for at least half of the peers, and "" otherwise.
 
     Args:
-        rises: By name, for all peers that report a loss.
+        rises: The `LossTrend.rise` of each peer that reports a loss, by peer name.
     """
     risen = {name: rise for name, rise in rises.items() if rise is not None}
     if not risen or 2 * len(risen) < len(rises):

@@ -1,10 +1,11 @@
 """The messages between peers and the averaging service. No I/O, no clock, no randomness.
 
-Peers report facts. The service sends the entries of the log, each once and in order, and state: the
-newest plan, and the newest view of each peer. A peer acts on the difference between that state and
-its own, so lost messages, restarts and newcomers need no messages of their own.
+Peers report their own state. The service sends each log entry once and in order. It also sends the
+desired state: the latest plan and the latest view of each peer. A peer acts on the difference
+between that state and its own, so no special messages are needed to handle message loss, restarts
+or new peers.
 
-Every field has a type with bounds, see `bounds`.
+Every field has a bounded type. See `bounds`.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ from decentra.protocol.shards import ShardReport
 
 NO_PEER = PeerId("")
 NO_DIGEST = Digest("")
-NO_ENTRY_HASH = Digest("0" * 64)  # stands for the entry before the first one
+NO_ENTRY_HASH = Digest("0" * 64)  # the "previous hash" of the first entry
 NO_CHANGE = Magnitude()
 
 
 class Role(StrEnum):
-    """A trainer trains, a storage peer stores and serves, and an observer only reads."""
+    """A peer's role. Trainers train, storage peers store and serve data, and observers read."""
 
     TRAINER = "trainer"
     STORAGE = "storage"
@@ -50,28 +51,28 @@ class Role(StrEnum):
 
     @property
     def noun(self) -> str:
-        """The role for a sentence, such as "an observer"."""
+        """The role as a noun phrase for use in messages, such as "an observer"."""
         nouns = {"trainer": "a trainer", "storage": "a storage peer", "observer": "an observer"}
         return nouns[self.value]
 
 
 class Route(StrEnum):
-    """The way between a peer and the other peers that reduce its deltas."""
+    """How a peer is connected to the peers that reduce its deltas."""
 
     DIRECT = "direct"
     RELAYED = "relayed"
-    THROUGH_HOST = "through host"  # the host reduces them
+    THROUGH_HOST = "through host"  # the host reduces the deltas
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Term:
-    """One period in which one process of a host writes the log. Peers follow the highest.
+    """A period in which one host process writes the log. Peers follow the highest term.
 
     Attributes:
-        generation: The number in the service's certificate. It grows with each take-over.
+        generation: The generation in the service's certificate. It increases with each take-over.
         service_key: The service's public key in hex, which breaks ties.
-        start: Grows with each start of that service.
-        id: A random label, so that two hosts from the same backup never have the same term.
+        start: A number that increases each time the service starts.
+        id: A random label, so that two hosts restored from the same backup have different terms.
     """
 
     generation: Count = 0
@@ -81,7 +82,7 @@ class Term:
 
     @property
     def host(self) -> tuple[int, str]:
-        """The part that the run key certifies. It is equal for all terms of one host."""
+        """The part of the term that the run key certifies. All terms of one host share it."""
         return self.generation, self.service_key
 
 
@@ -91,14 +92,15 @@ NO_TERM = Term()
 def next_number(previous: int, wall_s: float) -> int:
     """Returns the next `Term.generation` or `Term.start`.
 
-    It follows the Unix time, so it also exceeds the numbers that an old backup does not know.
+    The number is at least the Unix time in milliseconds. A host restored from an old backup
+    therefore still exceeds the numbers that were issued after the backup.
     """
     return min(max(previous + 1, int(1000 * wall_s)), MAX_COUNT)
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class LogPosition:
-    """The newest entry of a log: its term, its number and its hash. The later one is greater."""
+    """The term, number and hash of a log's latest entry. Later positions compare as greater."""
 
     term: Term = NO_TERM
     number: Count = 0
@@ -111,11 +113,12 @@ class DeltaId:
 
     Attributes:
         process: The id of the trainer's process, which differs each time the peer starts.
-        sequence_number: Grows with each delta that this process encodes.
+        sequence_number: Increases with each delta that the process encodes.
         num_rollbacks: `log.FragmentState.num_rollbacks` of the trainer's committed weights.
-        term_id: The `Term.id` of the log at the newest offer of the delta.
-        round: In a sync run, the round that the delta is for; else 0.
-        start: In a sync run, the `log.digest_of_all` of the weights that its slice began with.
+        term_id: The `Term.id` of the log when the delta was last sent.
+        round: In a synchronous run, the round that the delta belongs to; otherwise 0.
+        start: In a synchronous run, the `log.digest_of_all` of the weights from which the trainer
+            started the round's local steps.
     """
 
     process: Label
@@ -128,25 +131,25 @@ class DeltaId:
 
 @dataclass(frozen=True, slots=True)
 class DataSize:
-    """The amount of data that a trainer declares in a sync run. Nothing verifies it.
+    """The amount of data that a trainer declares in a synchronous run. It is not verified.
 
     Attributes:
-        num_rows: Its rows; 0 if its loop does not know them.
-        num_steps: The optimizer steps of all its epochs.
+        num_rows: The number of training rows; 0 if the training loop does not report it.
+        num_steps: The total number of optimizer steps over all epochs.
     """
 
     num_rows: Count
     num_steps: Count
 
     def steps_of(self, number: int, num_slices: int) -> range:
-        """Returns the steps of a round's slice. Rounds count from 1, and steps from 0."""
+        """Returns the local steps of round `number`. Rounds start at 1, and steps start at 0."""
         first = (number - 1) * self.num_steps // num_slices
         return range(first, number * self.num_steps // num_slices)
 
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """A run's counts when it was resumed, or when a stage began; all 0 at its start."""
+    """A run's round and token counts when it was resumed or a stage began. Initially both are 0."""
 
     num_rounds: Count = 0
     num_tokens: Total = 0
@@ -170,16 +173,16 @@ class Hello:
     Attributes:
         peer: The sender.
         process: See `DeltaId`.
-        role: The role that it was admitted with.
-        name: The name that it asks for, in case it has to be admitted again.
-        addresses: Where other peers can reach it.
-        position: The newest entry that it has received.
-        revoked: The ids that its log has revoked.
-        experts: The experts that it insists on.
-        num_experts: The number of experts that it wants.
-        max_held_experts: The most experts that its memory holds, if it knows that.
-        has_open_port: Others can connect to it, and its owner does not limit its upload.
-        has_weights: It has some weights of the run.
+        role: The role that the peer was admitted with.
+        name: The requested name, in case the peer has to be admitted again.
+        addresses: The addresses at which other peers can reach the peer.
+        position: The latest log entry that the peer has received.
+        revoked: The ids that are revoked in the peer's copy of the log.
+        experts: The specific experts that the peer requires, if any.
+        num_experts: The requested number of experts, if any.
+        max_held_experts: The maximum number of experts that fit in the peer's memory, if known.
+        has_open_port: Whether the peer accepts incoming connections and has no upload limit.
+        has_weights: Whether the peer has any version of the run's weights.
     """
 
     TAG: ClassVar[str] = "hello"
@@ -200,14 +203,15 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class IncludedDelta:
-    """A delta that went into an update.
+    """A delta that was merged into an update.
 
     Attributes:
-        peer: Its trainer.
-        delta_id: Identifies it.
-        num_tokens: The tokens that it was trained on.
-        is_clipped: It weighs less than its trainer claimed, see `outer.clipping`.
-        kept: In a sync run, the fraction of its slice that the update has.
+        peer: The trainer that sent the delta.
+        delta_id: The id of the delta.
+        num_tokens: The number of tokens that the delta was trained on.
+        is_clipped: Whether clipping reduced the delta's weight. See `outer.clipping`.
+        kept: In a synchronous run, the fraction of the trainer's slice (its local steps for the
+            round) that the update contains.
     """
 
     peer: PeerId
@@ -219,20 +223,21 @@ class IncludedDelta:
 
 @dataclass(frozen=True, slots=True)
 class UpdateReport:
-    """Describes an update. Its reducer sends this to the host, and the host to the service.
+    """Describes an update. The reducer sends it to the host, which forwards it to the service.
 
     Attributes:
         fragment: The fragment.
         start: `log.FragmentState.entry` before the update.
-        reducer: The peer that made it.
+        reducer: The peer that computed the update.
         update: The digest of the update's packet.
         num_bytes: The size of that packet.
-        included: The deltas that went into it.
-        tokens: Their tokens: one count for each expert of the fragment, or one in all.
+        included: The deltas that were merged into the update.
+        tokens: The token count of each expert in the fragment, or a single count if the fragment
+            has no experts.
         step_fraction: See `log.Update`.
         residual: See `log.Update`.
-        magnitude: The length of the update. The host measures it.
-        weights: The digest of the weights after the update. The host computes it.
+        magnitude: The norm of the update, measured by the host.
+        weights: The digest of the weights after the update, computed by the host.
     """
 
     TAG: ClassVar[str] = "update-report"
@@ -252,30 +257,33 @@ class UpdateReport:
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """A peer's own account of its work since it joined the run. Nothing verifies it.
+    """A peer's self-reported statistics since it joined the run. They are not verified.
 
     Attributes:
-        num_steps: Its training steps.
-        num_tokens: The tokens of these steps, without those that it discarded as not finite.
-        sent_bytes: Its upload.
-        received_bytes: Its download.
-        loss: Its recent training loss.
-        tokens_per_s: Its recent training speed.
-        state: For people, such as "training" or "fetching weights".
-        expert_tokens: Experts, each with the number of tokens that were routed to it.
-        max_upload_bytes_per_s: The limit on its upload in bytes per second; 0 if there is none.
-        held_out_loss: The loss of the run's weights on its held-out data.
+        num_steps: The number of training steps.
+        num_tokens: The tokens of these steps, excluding steps that were discarded as non-finite.
+        sent_bytes: The number of bytes uploaded.
+        received_bytes: The number of bytes downloaded.
+        loss: The recent training loss.
+        tokens_per_s: The recent training throughput.
+        state: A human-readable status, such as "training" or "fetching weights".
+        expert_tokens: Pairs of an expert and the number of tokens that were routed to it.
+        max_upload_bytes_per_s: The peer's upload limit; 0 if there is none.
+        held_out_loss: The loss of the run's weights on the peer's held-out data.
         initial_held_out_loss: The loss of the initial weights on the same data.
-        held_out_round: The round (`log.num_rounds`) of the weights that it evaluated last.
+        held_out_round: The round (`log.num_rounds`) of the most recently evaluated weights.
         held_out_weights: The `log.digest_of_all` of those weights.
-        stats: Its rows, epochs and learning rate, and more from its evaluations.
-        route: The least direct way to its current reducers; None for the host, and if unknown.
-        num_reduced_fragments: The fragments that it is the reducer of.
-        round_steps: In an async run, its usual steps between two deltas; 0 if unknown.
-        branch: The `RunState.branch` on which it measured its losses.
-        is_non_finite: It has paused, because its steps keep producing NaN or infinite values.
-        is_disk_full: It cannot store updates.
-        rescued_round: The highest round that it keeps a copy of because the host lost it.
+        stats: Further statistics, such as row counts, epochs and the learning rate.
+        route: The least direct route to any of the peer's current reducers; None for the host, or
+            if the route is unknown.
+        num_reduced_fragments: The number of fragments that the peer reduces.
+        round_steps: In an asynchronous run, the typical number of local steps per delta; 0 if
+            unknown.
+        branch: The `RunState.branch` on which the losses were measured.
+        is_non_finite: Whether the peer has paused because its steps keep producing NaN or infinite
+            values.
+        is_disk_full: Whether the peer has no disk space left for updates.
+        rescued_round: The highest round of which the peer saved a copy because the host lost it.
     """
 
     num_steps: Count = 0
@@ -301,7 +309,7 @@ class Counters:
     rescued_round: Count | None = None
 
     def without_losses(self) -> Counters:
-        """Returns these counters without the measurements of any weights but the initial ones."""
+        """Returns a copy without the metrics that were measured on trained weights."""
         return replace(
             self,
             loss=None,
@@ -313,26 +321,29 @@ class Counters:
 
     @property
     def work(self) -> Work:
-        """Those that only grow."""
+        """The cumulative counters: steps, tokens and transferred bytes."""
         return Work(self.num_steps, self.num_tokens, self.sent_bytes, self.received_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A peer is alive, and reports its state.
+    """A periodic message with which a peer shows that it is alive and reports its state.
 
     Attributes:
-        position: The number of the newest entry whose weights it has; 0 if it has none yet.
-        counters: Its work so far.
-        is_done: It has made all its steps, and the log has their progress.
-        failed_peers: The peers that have failed it lately, and itself if its disk is full.
-            They do not reduce.
-        stuck_weights: The fragments whose newest weights no source has given it, each with the
-            digest of those that it has instead. Only the host's matter.
-        progress_bytes: The bytes that its downloads have brought so far, without those that a
-            source sent again and again. Only the host's matter.
-        data_size: With it, a trainer enrols in a sync run.
-        delivered: The trainers whose slices of the open round it stores. Only the host's matter.
+        position: The number of the latest log entry whose weights the peer has; 0 if it has no
+            weights yet.
+        counters: The peer's statistics.
+        is_done: Whether the peer has finished all its steps and they have been committed.
+        failed_peers: The peers to which requests have recently failed, and the sender itself if its
+            disk is full. These peers are not used as reducers.
+        stuck_weights: The fragments whose latest weights the peer could not download from any
+            source, each with the digest of the weights that it has instead. Only the host's value
+            is used.
+        progress_bytes: The bytes downloaded so far, excluding data that a source sent repeatedly.
+            Only the host's value is used.
+        data_size: The amount of training data. Sending it enrols a trainer in a synchronous run.
+        delivered: The trainers whose deltas for the open round the peer has stored. Only the host's
+            value is used.
     """
 
     TAG: ClassVar[str] = "heartbeat"
@@ -349,12 +360,12 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class Goodbye:
-    """A peer leaves, and its experts go to other trainers at once.
+    """Announces that a peer is leaving, so that its experts can be reassigned immediately.
 
     Attributes:
-        reason: For people.
-        is_crash: Its training loop died. It may be started again, so its experts wait for
-            `placement.adoption_timeout_s`, as those of a silent peer do.
+        reason: A human-readable explanation.
+        is_crash: Whether the training loop crashed. The peer may then be restarted, so its experts
+            are reassigned only after `placement.adoption_timeout_s`, as for an unresponsive peer.
     """
 
     TAG: ClassVar[str] = "goodbye"
@@ -371,10 +382,10 @@ PeerMessage = Hello | UpdateReport | Heartbeat | ShardReport | Goodbye
 
 @dataclass(frozen=True, slots=True)
 class SlowTrainers:
-    """The trainers that no round waits for, see `pacing`.
+    """The trainers that rounds do not wait for. See `pacing`.
 
     Attributes:
-        trainers: Their ids.
+        trainers: The ids of the slow trainers.
         delta_tokens: The number of tokens that each of them trains on before it sends a delta.
     """
 
@@ -384,12 +395,14 @@ class SlowTrainers:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The current reducers, and when trainers send their deltas.
+    """The current assignment of reducers, and the schedule on which trainers send their deltas.
 
     Attributes:
-        reducers: The fragments that peers reduce, each with its reducer. All others are the host's.
-        current_trainers: The trainers that send deltas now, if they take turns; else empty.
-        slow: The trainers that send less often. They take no turns.
+        reducers: Pairs of a fragment and the peer that reduces it. The host reduces all fragments
+            that are not listed.
+        current_trainers: If trainers take turns, the trainers that may send deltas now; otherwise
+            empty.
+        slow: The trainers that send deltas less often. They are not assigned turns.
     """
 
     TAG: ClassVar[str] = "plan"
@@ -401,10 +414,11 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """One peer as the service sees it.
+    """The service's view of one peer.
 
-    `is_live` says whether it is present, and `experts` are those that it trains. The other fields
-    are from its admission, its `Hello` and its newest `Heartbeat`.
+    `is_live` is True while the peer is connected and responsive, and `experts` lists the experts
+    that it trains. The other fields come from the peer's admission, its `Hello` and its latest
+    `Heartbeat`.
     """
 
     peer: PeerId
@@ -422,13 +436,13 @@ class PeerView:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no delta is expected of this trainer, because it is done or has paused."""
+        """Whether no delta is expected from this trainer, because it is done or has paused."""
         return self.is_done or self.counters.is_non_finite
 
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The experts that a peer owns for good, with the name that it was admitted with."""
+    """The experts that are permanently assigned to a peer, and the peer's name at admission."""
 
     peer: PeerId
     name: Label
@@ -437,16 +451,17 @@ class Share:
 
 @dataclass(frozen=True, slots=True)
 class ClockView:
-    """The run's progress, see `clock`.
+    """The run's progress, and the peers that it is waiting for. See `clock`.
 
     Attributes:
-        progress: The fraction of the budget that is done; None if the run has no budget.
-        time_left_s: An estimate of the time until the end; None while there is none.
-        awaited: The names of those that have yet to deliver their slice of the open round.
-        delivered: The names of those whose slices the host has stored.
-        waits_for: A sentence that says whom the run waits for, and since when; or empty.
-        is_held_up: An awaited peer is absent, so the wait may not end by itself.
-        is_notable: The run is held up, or the round has lasted a minute.
+        progress: The fraction of the budget that is used; None if the run has no budget.
+        time_left_s: The estimated time remaining; None if there is no estimate yet.
+        awaited: The names of the trainers that have not yet delivered for the open round.
+        delivered: The names of the trainers whose deltas for that round the host has stored.
+        waits_for: A sentence that describes which peers the run is waiting for, and for how long.
+            Empty if the run is not waiting.
+        is_held_up: Whether an awaited peer is absent, so that the organiser may have to intervene.
+        is_notable: Whether the run is held up, or the wait has lasted at least a minute.
     """
 
     progress: Fraction | None = None
@@ -460,17 +475,17 @@ class ClockView:
 
 @dataclass(frozen=True, slots=True)
 class SwarmView:
-    """The state of the run and its peers, or what has changed since the previous view.
+    """The state of the run and its peers, either complete or as changes since the previous view.
 
     Attributes:
-        peers: All peers, or those that have changed.
-        gone: Peers that left long ago, and that views leave out from now on.
-        is_incremental: The view adds to the previous ones. Otherwise it replaces them.
-        is_stopping: The run is ending or over.
-        is_over: The run has ended.
-        reason: Why the run ends.
-        host: The storage peer beside the service, which every peer can reach.
-        resumed: The run's counts when it last continued after its end.
+        peers: All peers, or only the changed peers if the view is incremental.
+        gone: Peers that left long ago and are omitted from all later views.
+        is_incremental: Whether the view updates the previous views instead of replacing them.
+        is_stopping: Whether the run is ending or has ended.
+        is_over: Whether the run has ended.
+        reason: The reason why the run is ending.
+        host: The storage peer that runs alongside the service. Every peer can reach it.
+        resumed: The run's round and token counts when it was last resumed.
         clock: The run's progress.
     """
 
@@ -489,11 +504,11 @@ class SwarmView:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """The service has refused a message of the receiver, or the receiver itself.
+    """Notifies a peer that the service has rejected one of its messages, or the peer itself.
 
     Attributes:
-        reason: A word for programs, such as "revoked" or "malformed".
-        detail: A sentence for people.
+        reason: A machine-readable code, such as "revoked" or "malformed".
+        detail: A human-readable explanation.
     """
 
     TAG: ClassVar[str] = "rejected"
@@ -511,8 +526,8 @@ class RestorePoint:
 
     Attributes:
         round: The round; 0 for the initial weights.
-        entry: The number of the newest entry that has contributed to them.
-        weights: Their `log.digest_of_all`.
+        entry: The number of the latest log entry that contributed to the weights.
+        weights: The `log.digest_of_all` of the weights.
     """
 
     round: Count
@@ -522,7 +537,7 @@ class RestorePoint:
 
 @dataclass(frozen=True, slots=True, order=True)
 class RoundCheckpoint:
-    """A round that the host keeps. `index` names the blob that lists its files, a `RoundIndex`."""
+    """A round that the host has stored. `index` is the digest of its file list, a `RoundIndex`."""
 
     point: RestorePoint
     index: Digest
@@ -530,16 +545,17 @@ class RoundCheckpoint:
 
 @dataclass(frozen=True, slots=True)
 class Diagnostics:
-    """What the service knows of a run beyond its log and its peers, for people.
+    """Status information for users that is not part of the log or of the peer views.
 
     Attributes:
-        reason: What the run is doing or waits for.
-        evaluations: The newest evaluation of each trainer.
-        clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
-        num_passes: How often the run's dataset has been read; None if it has none.
-        checkpoints: The earlier rounds that `pull --round` can get, beside a sync run's history.
-        is_stalled: No round has been completed for a while, and none is about to be.
-        is_disk_full: The service cannot write its log.
+        reason: A description of what the run is doing or waiting for.
+        evaluations: The latest evaluation of each trainer.
+        clipped: The peers with clipped deltas, each with the clipped fraction of its recent deltas.
+        num_passes: The number of passes over the run's dataset; None if the run has no dataset.
+        checkpoints: The earlier rounds that are available to `pull --round`, in addition to the
+            round history of a synchronous run.
+        is_stalled: Whether no round has completed for a while and none is about to complete.
+        is_disk_full: Whether the service has no disk space left for its log.
     """
 
     TAG: ClassVar[str] = "diagnostics"
@@ -555,6 +571,6 @@ class Diagnostics:
 
 @dataclass(frozen=True, slots=True)
 class RestorePoints:
-    """The answer to the organiser's order "restore-points", oldest first."""
+    """The reply to the organiser's "restore-points" command, with the oldest point first."""
 
     points: Many[RestorePoint]

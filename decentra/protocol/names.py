@@ -1,8 +1,8 @@
-"""The names of peers, and how an order refers to a peer or an invite. No I/O.
+"""Peer names, and how the organiser's commands refer to a peer or an invite. No I/O.
 
-The service gives a peer its name once, at admission. No two names of a run look alike, and no name
-looks like an id. So the form of an order's subject decides what it means, whatever peers call
-themselves.
+The service assigns a peer's name once, at admission. No two names in a run look alike, and no name
+looks like an id. The format of a command's argument therefore determines whether it is a name or an
+id, regardless of which names peers choose.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MAX_SUFFIX_NUMBER = 9  # after "anna-9" the end of the peer's id is appended
 
 _NOT_IN_FILE_NAMES = frozenset('/\\<>:"|?*')
 _INVITE_ID = re.compile(r"[0-9a-f]{16}")
-# Hangul fillers, which count as letters and show nothing.
+# Hangul fillers, which Unicode classifies as letters although they are invisible.
 _BLANK_LETTERS = dict.fromkeys((0x115F, 0x1160, 0x3164, 0xFFA0))
 # For each ASCII letter, digits and Latin, Greek, Cyrillic or Armenian letters that look like it.
 _LOOK_ALIKES = {
@@ -56,9 +56,9 @@ _TO_ASCII = {ord(char): letter for letter, chars in _LOOK_ALIKES.items() for cha
 
 @lru_cache(maxsize=1 << 14)
 def skeleton(name: str) -> str:
-    """Returns what is left of a name without case, accents, punctuation and look-alike letters.
+    """Normalises a name by removing case, accents and punctuation, and mapping look-alike letters.
 
-    Two names with the same skeleton count as the same. The idea is that of Unicode TS 39.
+    Two names with the same skeleton are treated as equal, similar to Unicode TS 39.
     """
     letters = unicodedata.normalize("NFKD", name).translate(_BLANK_LETTERS)
     letters = "".join(char for char in letters if not unicodedata.category(char).startswith("M"))
@@ -81,7 +81,7 @@ def _is_safe(char: str) -> bool:
 
 
 def candidates(wanted: str, peer: PeerId) -> Iterator[str]:
-    """Yields the names that a peer can get, the best first: "anna", "anna-2", and so on."""
+    """Yields possible names for a peer in order of preference: "anna", "anna-2", and so on."""
     numbers = [f"-{number}" for number in range(2, MAX_SUFFIX_NUMBER + 1)]
     for suffix in ["", *numbers, f"-{short(peer)}"]:
         name = clean(wanted, suffix)
@@ -90,7 +90,7 @@ def candidates(wanted: str, peer: PeerId) -> Iterator[str]:
 
 
 class SubjectKind(StrEnum):
-    """The ways in which an order can name its subject."""
+    """The ways in which an admin command can identify its target."""
 
     INVITE = "invite"
     ID = "id"
@@ -99,7 +99,7 @@ class SubjectKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """The subject of an order: an invite by its id, or a peer by its id or its name."""
+    """The target of an admin command: an invite given by id, or a peer given by id or name."""
 
     kind: SubjectKind
     value: str
@@ -109,9 +109,10 @@ class Subject:
 
     @staticmethod
     def parse(text: str) -> Subject:
-        """Reads `invite:ID`, `id:PEER` or `name:NAME`.
+        """Parses `invite:ID`, `id:PEER` or `name:NAME`.
 
-        Without a prefix, a complete id means that peer or invite, and anything else is a name.
+        Text without a prefix is parsed as a peer id or an invite id if it has that format, and as a
+        name otherwise.
         """
         prefix, _, value = text.partition(":")
         if value and prefix in list(SubjectKind):
@@ -123,16 +124,16 @@ class Subject:
         return Subject(SubjectKind.NAME, unicodedata.normalize("NFC", text))
 
     def find(self, names: Mapping[PeerId, str]) -> PeerId | None:
-        """Finds the peer that is meant. After `id:`, the end of an id is enough, see `short`.
+        """Finds the peer that this subject refers to. `id:` also accepts short ids (see `short`).
 
         Args:
             names: The peers to choose from, with their names.
 
         Returns:
-            The peer; None if it is none of them.
+            The matching peer, or None if no peer matches.
 
         Raises:
-            ConfigError: This is an invite, or the ends of several ids fit.
+            ConfigError: The subject is an invite, or a short id matches several peers.
         """
         if self.kind is SubjectKind.INVITE:
             raise ConfigError(f"expected a peer's name or id, got the id of an invite: {self}")
@@ -142,7 +143,7 @@ class Subject:
             peers = [peer for peer, name in names.items() if name == self.value]
         if len(peers) > 1:
             choices = ", ".join(f"id:{peer}" for peer in peers[:8])
-            raise ConfigError(f"{self} fits {len(peers)} peers; give one of {choices}")
+            raise ConfigError(f"{self} matches {len(peers)} peers; use one of {choices}")
         return peers[0] if peers else None
 
 
@@ -152,5 +153,5 @@ def is_invite_id(text: str) -> bool:
 
 
 def list_peers(peers: Iterable[PeerId]) -> str:
-    """Returns the short ids of a few of these peers, which `status` replaces with their names."""
+    """Returns the short ids of up to `MAX_LISTED_PEERS` peers. `status` displays them as names."""
     return ", ".join(sorted(map(short, peers))[:MAX_LISTED_PEERS])

@@ -1,14 +1,15 @@
-"""Decides when a trainer of an async run sends a delta. No I/O, no clock, no randomness.
+"""Decides when a trainer in an asynchronous run sends a delta. No I/O, no clock, no randomness.
 
-A mean of deltas from few and from many local steps moves less far than the fast trainers would
-alone, and clipping scales the long deltas down to the short ones. Therefore the fastest trainers
-set the pace of the rounds. Trainers that are less than half as fast are *slow*: no round waits for
-them, and they send less often, so that all deltas hold a similar number of tokens. In pretraining,
-the outer step also discounts such deltas by their age (`Clipper.record_round`).
+Averaging deltas from few local steps with deltas from many local steps makes less progress than the
+fast trainers would make alone. Clipping also scales the large deltas down to the norm of the small
+ones. The fastest trainers therefore set the pace of the rounds, and trainers that are less than
+half as fast are classified as *slow*. Rounds do not wait for slow trainers. They send less often,
+so that all deltas cover a similar number of tokens. In pretraining, the outer step also
+down-weights their deltas by staleness (`Clipper.record_round`).
 
-Speeds are self-reported. The pace is the median of the three fastest trainers, so one false report
-cannot raise it above the speed of an honest trainer. Two colluding trainers can.
-Trials: tests/bench/LOG.md, "slow trainers".
+Speeds are self-reported. The pace is the median speed of the three fastest trainers, so one false
+report cannot raise it above the speed of an honest trainer. Two colluding trainers can raise it.
+See "slow trainers" in tests/bench/LOG.md for the experiments.
 """
 
 from __future__ import annotations
@@ -25,21 +26,22 @@ from decentra.protocol.messages import Counters, Plan, SlowTrainers
 
 NUM_PACE_SETTERS = 3
 SLOW_FRACTION = 0.5  # A trainer below this fraction of the pace is slow.
-# A slow trainer's delta holds this fraction of a fast one's tokens. Above one half, clipping does
-# not bind the fast trainers. Larger deltas are staler, and give a higher loss.
+# A slow trainer's delta covers this fraction of a fast trainer's tokens. Above one half, the fast
+# trainers are not clipped. Larger values increase staleness and result in a higher loss.
 DELTA_FRACTION = 0.6
-# No report of other peers makes a trainer withhold more steps than this.
+# A slow trainer sends a delta after at most this many steps, regardless of what other peers report.
 MAX_WITHHELD_STEPS = MEASURED_ROUND_STEPS[-1]
 
 
 def find_slow_trainers(
     reports: Mapping[PeerId, Counters], shares: Mapping[PeerId, Collection[int]]
 ) -> SlowTrainers:
-    """Returns the slow trainers, and the number of tokens that their deltas should hold.
+    """Returns the slow trainers, and the number of tokens that each of their deltas should cover.
 
-    A trainer is slow if it is slow among all trainers, and also among the trainers of each of its
-    experts. Otherwise one trainer that claims to be fast could take over an expert. An expert with
-    fewer than three trainers has no majority to lose.
+    A trainer is slow if it is slow relative to all trainers, and also relative to the trainers of
+    each of its experts. Without the second condition, one trainer that claims to be fast could take
+    control of an expert. Experts with fewer than three trainers are ignored, because they have no
+    majority to protect.
 
     Args:
         reports: The newest counters of each active trainer.
@@ -65,10 +67,10 @@ def find_slow_trainers(
 
 
 def _fast_among(ranked: Sequence[PeerId], reports: Mapping[PeerId, Counters]) -> set[PeerId]:
-    """Returns the trainers that are not slow, given all of them from the fastest to the slowest.
+    """Returns the trainers that are not slow. `ranked` is sorted from fastest to slowest.
 
-    These include the three fastest, so that a reducer always has a majority to wait for, and the
-    trainers that have not reported a speed yet.
+    The result always includes the three fastest trainers, so that a reducer has a majority to wait
+    for. It also includes trainers that have not reported a speed yet.
     """
     fastest = ranked[:NUM_PACE_SETTERS]
     min_speed = SLOW_FRACTION * median_low(reports[peer].tokens_per_s for peer in fastest)
@@ -80,7 +82,7 @@ def _tokens_per_delta(report: Counters) -> float:
 
 
 def has_speed_changed(before: Counters, after: Counters) -> bool:
-    """Returns whether a new report may change the slow trainers before the round ends."""
+    """Returns whether the speed changed enough to recompute the slow trainers during a round."""
     lower, higher = sorted([before.tokens_per_s, after.tokens_per_s])
     return lower < SLOW_FRACTION * higher
 
@@ -88,15 +90,15 @@ def has_speed_changed(before: Counters, after: Counters) -> bool:
 def is_delta_due(
     plan: Plan, rounds: RoundSpec, trainer: PeerId, *, num_steps: int, num_tokens: int
 ) -> bool:
-    """Returns whether a trainer that keeps training should send a delta.
+    """Returns whether a trainer that is still training should send a delta now.
 
-    The caller also applies `rounds.min_interval_s`, and sends the last delta regardless.
+    The caller also enforces `rounds.min_interval_s`, and always sends the final delta.
 
     Args:
         plan: The service's current plan.
         rounds: The run's settings.
         trainer: The trainer's id.
-        num_steps: Its local steps since its previous delta.
+        num_steps: The number of local steps since the trainer's previous delta.
         num_tokens: The tokens of these steps.
     """
     if num_steps < rounds.inner_steps:
@@ -107,9 +109,9 @@ def is_delta_due(
 
 
 def active_fraction(plan: Plan, senders: Collection[PeerId], trainers: Collection[PeerId]) -> float:
-    """Returns the factor on an outer step, which is below 1 if trainers take turns.
+    """Returns the factor by which the outer step is scaled when trainers take turns, or 1.
 
-    A delta then holds the local steps of several rounds.
+    The factor is below 1 because each delta then contains the local steps of several rounds.
 
     Args:
         plan: The service's current plan.

@@ -1,6 +1,6 @@
-"""Algorithms that choose which peer trains which experts. Pure functions.
+"""Pure functions that assign experts to peers.
 
-Experts are placed in groups, and the groups with the fewest trainers come first. Rendezvous
+Experts are assigned in groups, starting with the groups that have the fewest trainers. Rendezvous
 hashing breaks ties, so the result does not depend on the order in which peers are listed.
 """
 
@@ -20,7 +20,7 @@ Placement = Mapping[PeerId, tuple[int, ...]]  # the experts of each peer
 
 @lru_cache(maxsize=1 << 14)
 def rendezvous(*parts: str) -> int:
-    """Returns a uniform score for a pairing, which is the same on every machine.
+    """Returns a uniformly distributed hash of the arguments that is the same on every machine.
 
     This is the "highest random weight" of Thaler and Ravishankar (1998).
     """
@@ -29,14 +29,14 @@ def rendezvous(*parts: str) -> int:
 
 
 def check_experts(experts: Sequence[int], groups: Sequence[Group]) -> tuple[int, ...]:
-    """Checks the experts that a peer asks for, and completes their groups.
+    """Validates the experts that a peer requests, and extends the request to whole groups.
 
     Args:
-        experts: The request, in any order.
+        experts: The requested experts, in any order.
         groups: The run's groups of experts.
 
     Returns:
-        The experts of all groups that the request touches, sorted.
+        The sorted experts of all groups that contain a requested expert.
 
     Raises:
         ConfigError: An expert does not exist.
@@ -62,28 +62,29 @@ def place(
     present: Placement,
     max_held_experts: int | None = None,
 ) -> tuple[int, ...]:
-    """Chooses whole groups for a newcomer.
+    """Chooses whole groups of experts for a new peer.
 
     Args:
-        peer: The newcomer.
-        count: The number of experts to reach.
+        peer: The new peer.
+        count: The target number of experts.
         groups: The run's groups of experts.
-        present: The experts of the present peers.
-        max_held_experts: The most that the newcomer can hold. It gets one group in any case.
+        present: The experts of each connected peer.
+        max_held_experts: The maximum number of experts that fit in the new peer's memory. The peer
+            always gets at least one group.
 
     Returns:
-        The experts, sorted. They are fewer than `count` only if the run has no more, or the
-        next group does not fit.
+        The sorted experts. There are fewer than `count` only if the run has no more experts, or if
+        the next group would exceed `max_held_experts`.
     """
     others = {other: experts for other, experts in present.items() if other != peer}
     holders = {  # only for the groups that can still be chosen
         group: [other for other, experts in others.items() if group[0] in experts]
         for group in groups
     }
-    num_in_common = Counter[PeerId]()  # chosen groups that each other peer holds too
+    num_in_common = Counter[PeerId]()  # per peer, how many of the chosen groups it also holds
 
     def drawbacks(group: Group) -> tuple[int, int, int]:
-        # Two peers should not mirror each other: if both left, several experts would be orphaned.
+        # Avoid giving two peers the same groups: if both left, several experts would be orphaned.
         overlap = sum(num_in_common[other] for other in holders[group])
         return len(holders[group]), overlap, rendezvous(peer, str(group[0]))
 
@@ -103,16 +104,18 @@ def grow_share(
     groups: Sequence[Group],
     shares: Iterable[Collection[int]],
 ) -> tuple[int, ...]:
-    """Adds whole groups to a fixed share: those with the fewest owners, among equals the lowest.
+    """Extends a peer's fixed expert subset by whole groups.
+
+    Groups with the fewest owners are added first, and ties go to the lowest-numbered group.
 
     Args:
-        owned: The share so far, all of which stays; empty for a new owner.
-        count: The number of experts to reach.
+        owned: The peer's current experts, which are all kept; empty for a new owner.
+        count: The target number of experts.
         groups: The run's groups of experts.
-        shares: The experts of every owner, present or not.
+        shares: The experts of every owner, including disconnected owners.
 
     Returns:
-        The share, sorted. It has fewer than `count` experts only if the run has no more.
+        The sorted experts. There are fewer than `count` only if the run has no more experts.
     """
     num_owners = _count_holders(shares)
     share = set(owned)
@@ -133,17 +136,17 @@ def adopt(
     flexible: Placement,
     max_held_experts: Mapping[PeerId, int | None] = {},
 ) -> Placement:
-    """Gives each orphaned group to the peer that trains the fewest experts and has room for it.
+    """Assigns each orphaned group to the peer with the fewest experts that has capacity for it.
 
-    A group for which no peer has room rests.
+    A group that fits on no peer remains unassigned.
 
     Args:
         orphans: Groups that no peer trains.
         flexible: The peers that accept more experts.
-        max_held_experts: The most experts that a peer can hold. Default: any number.
+        max_held_experts: The maximum number of experts for each peer. Unlimited by default.
 
     Returns:
-        All experts of the peers that get some.
+        The complete new assignment of each peer that received a group.
     """
     current = dict(flexible)
     changes = {}
@@ -161,23 +164,23 @@ def adopt(
 
 
 def can_hold(num_experts: int, max_held_experts: int | None) -> bool:
-    """Returns whether a peer with this limit, or without one, has room for `num_experts`."""
+    """Returns whether `num_experts` is within a peer's limit. None means that there is no limit."""
     return max_held_experts is None or num_experts <= max_held_experts
 
 
 def give_back(
     groups: Sequence[Group], count: int, flexible: Placement, settled: Placement
 ) -> Placement:
-    """Relieves one peer of one group that another peer trains too.
+    """Unassigns one group from one overloaded peer, if another peer also trains that group.
 
     Args:
         groups: The run's groups of experts.
-        count: The usual number of experts. No peer is left with fewer.
-        flexible: The peers that may lose experts. The one that has the most comes first.
+        count: The default number of experts per peer. No peer is left with fewer.
+        flexible: The peers that may lose experts. Peers with more experts are considered first.
         settled: The peers that can be relied on to train their experts.
 
     Returns:
-        The remaining experts of that peer; empty if no peer can be relieved.
+        The affected peer with its remaining experts; empty if no group can be unassigned.
     """
     num_trainers = _count_holders(settled.values())
     overloaded = [peer for peer, experts in flexible.items() if len(experts) > count]

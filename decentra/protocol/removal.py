@@ -1,4 +1,4 @@
-"""Which experts `pull --without` resets, and what else is lost with them. No I/O."""
+"""Determines which experts `pull --without` resets, and which other peers are affected. No I/O."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from decentra.protocol.names import Subject
 
 @dataclass(frozen=True)
 class Removal:
-    """The experts of some peers, which are to be reset to the base model's weights.
+    """A plan to remove peers from a model by resetting their experts to the base model's weights.
 
     Attributes:
-        peers: The names of these peers.
-        experts: Their experts.
-        also_lost: The other peers that trained some of these experts, and which ones.
-        has_dense_parameters: The peers also trained dense parameters, which stay as they are.
+        peers: The names of the removed peers.
+        experts: The experts to reset.
+        also_lost: For each other peer, the experts that it trained and that are also reset.
+        has_dense_parameters: Whether the removed peers also trained dense parameters. These are not
+            reset.
     """
 
     peers: tuple[str, ...]
@@ -28,17 +29,17 @@ class Removal:
     has_dense_parameters: bool
 
     def describe(self) -> str:
-        """Returns a text for people: what the model has lost, and what it may still know."""
+        """Returns a summary of what was reset, and of what the model may still retain."""
         names = " and ".join(self.peers)
         reset = name_experts(self.experts)
-        lines = [f"without {names}: the base model's weights are back in {reset}"]
+        lines = [f"without {names}: restored the base model's weights in {reset}"]
         for name, experts in self.also_lost.items():
-            lines.append(f"what {name} trained in {name_experts(experts)} is lost as well")
+            lines.append(f"{name}'s training of {name_experts(experts)} is lost as well")
         if self.has_dense_parameters:
-            lines.append(f"the weights that all peers trained still hold data of {names}")
+            lines.append(f"the weights that all peers trained may still contain data from {names}")
         lines.append(
-            "this is no exact unlearning: the other peers trained beside those experts, "
-            "and may have adapted to what they held"
+            "this is not exact unlearning: the other peers trained alongside those experts "
+            "and may have adapted to them"
         )
         return "\n".join(lines)
 
@@ -46,16 +47,16 @@ class Removal:
 def plan_removal(
     shares: Sequence[Share], names: Sequence[str], *, has_dense_parameters: bool
 ) -> Removal:
-    """Returns what has to be reset to remove these peers from a model.
+    """Returns the experts that have to be reset to remove the given peers from a model.
 
     Args:
-        shares: The shares of all owners in the run.
-        names: Each is a peer's name or id, see `Subject.parse`.
+        shares: The expert subsets of all owners in the run.
+        names: The names or ids of the peers to remove. See `Subject.parse`.
         has_dense_parameters: Whether the run also trains weights outside the experts.
 
     Raises:
-        ConfigError: A name matches no owner, or several; or the other owners would lose all their
-            experts too.
+        ConfigError: A name does not match exactly one owner, or the remaining owners would also
+            lose all their experts.
     """
     removed = []
     experts: set[int] = set()
@@ -69,8 +70,8 @@ def plan_removal(
     if others and all(experts.issuperset(share.experts) for share in others):
         raise ConfigError(
             f"--without {names[0]:.80}: the other peers train the same experts, so they would lose "
-            "all of theirs too. 'decentra rollback --before NAME' takes a run back to before a "
-            "peer's first delta; in a run with 'init --no-shared', each expert has one owner"
+            "all of theirs too. 'decentra rollback --before NAME' restores the weights from before "
+            "a peer's first delta; in a run with 'init --no-shared', each expert has one owner"
         )
     also_lost = {}
     for share in others:

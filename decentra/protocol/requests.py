@@ -1,7 +1,7 @@
-"""The requests that move large things: over gRPC to the host, over libp2p between peers. No I/O.
+"""Requests for bulk transfers, sent over gRPC to the host and over libp2p between peers. No I/O.
 
-A request is one message, and an upload is followed by the packets that it announces. The answer is
-a sequence of chunks, or a refusal. `LocalPeer` answers on both transports.
+A request is a single message. An upload request is followed by the packets that it announces. The
+response is a sequence of chunks or an error. `LocalPeer` handles requests from both transports.
 """
 
 from __future__ import annotations
@@ -14,21 +14,22 @@ from decentra.ids import Buffer, Digest, FragmentId, Party
 from decentra.protocol.bounds import Count, Fraction, Many, PerExpert, PerFragment
 from decentra.protocol.messages import DeltaId, LogPosition, PeerView, SwarmView, UpdateReport
 
-# Each chunk wakes several event loops. At `timing.MIN_BYTES_PER_S` one takes half of `IDLE_S`.
+# Each chunk wakes several event loops, so chunks should be large. At `timing.MIN_BYTES_PER_S`, a
+# chunk of this size takes half of `IDLE_S`.
 CHUNK_BYTES = 256 << 10
 NO_FRAGMENT = FragmentId("")
 
 
 @dataclass(frozen=True, slots=True)
 class GetBlob:
-    """Asks for an update, weights, a residual or a file of the model.
+    """Requests a blob: an update, weights, a residual or a model file.
 
     Attributes:
         digest: The digest of the whole blob.
-        fragment: The fragment that it belongs to, if any. Weights are computed on demand.
-        offset: The number of bytes that the caller has already.
-        entry: The number of the entry that names it, if a callee that is still fetching it
-            should hold the request; else 0.
+        fragment: The fragment that the blob belongs to, if any. Weights are computed on demand.
+        offset: The number of bytes that the caller has already received.
+        entry: The number of the log entry that references the blob, or 0. If set, a peer that is
+            still downloading the blob delays its response until it has the blob.
     """
 
     TAG: ClassVar[str] = "get-blob"
@@ -41,7 +42,7 @@ class GetBlob:
 
 @dataclass(frozen=True, slots=True)
 class GetLog:
-    """Asks for the signed entries that lead on from a position. Each is one chunk."""
+    """Requests the signed log entries after a position. Each entry is sent as one chunk."""
 
     TAG: ClassVar[str] = "get-log"
 
@@ -50,14 +51,14 @@ class GetLog:
 
 @dataclass(frozen=True, slots=True)
 class GetSwarm:
-    """Asks a peer for a `SwarmReport`, in one chunk. `status` does so while the host is away."""
+    """Requests a peer's `SwarmReport` as one chunk. `status` uses it if the host is unreachable."""
 
     TAG: ClassVar[str] = "get-swarm"
 
 
 @dataclass(frozen=True, slots=True)
 class SwarmReport:
-    """A peer's own account, and the swarm as it has last heard of it. Nothing verifies either."""
+    """A peer's own state and its last known view of the swarm. Neither is verified."""
 
     me: PeerView
     swarm: SwarmView
@@ -70,9 +71,10 @@ class DeltaHeader:
     Attributes:
         fragment: The fragment that the delta changes.
         delta_id: Identifies the delta among those of its trainer.
-        tokens: The tokens trained, per expert. Empty if nothing was trained since the last delta.
+        tokens: The token count per expert. Empty if nothing was trained since the last delta.
         num_bytes: The length of the delta's packet.
-        trained_fraction: Below 1 if the loop ended before the end of its slice, or diverged.
+        trained_fraction: The fraction of the round's local steps that were completed. Below 1 if
+            the training loop ended early or diverged.
     """
 
     fragment: FragmentId
@@ -102,7 +104,7 @@ class PutUpdates:
 
 @dataclass(frozen=True, slots=True)
 class PutLog:
-    """Delivers a peer's signed entries, of these sizes, to a service whose log lacks some."""
+    """Uploads signed log entries to a service that is missing some. `sizes` has their lengths."""
 
     TAG: ClassVar[str] = "put-log"
 
@@ -111,16 +113,16 @@ class PutLog:
 
 PeerRequest = GetBlob | GetLog | GetSwarm | PutDeltas | PutUpdates
 
-ReadPacket = Callable[[int], Awaitable[bytes]]  # takes the size, which the caller has checked
+ReadPacket = Callable[[int], Awaitable[bytes]]  # takes a size that the caller has validated
 SendChunk = Callable[[Buffer], Awaitable[None]]
 TakeChunk = Callable[[bytes], None]
 
 
 class LocalPeer(Protocol):
-    """The part of a peer that answers requests."""
+    """The interface through which a peer handles requests."""
 
     async def answer(
         self, caller: Party, request: PeerRequest, read: ReadPacket, send: SendChunk
     ) -> None:
-        """Answers a request of an admitted party, or raises a `DecentraError`."""
+        """Handles a request from an admitted party, or raises a `DecentraError`."""
         ...

@@ -1,7 +1,10 @@
-"""Which rounds of a sync run are validated, and which is its result. No I/O, clock or randomness.
+"""Selects the rounds of a synchronous run to validate, and the round that is its final result.
 
-Each participant scores the weights of the same rounds on its own held-out rows, and the log keeps
-the scores. Nothing verifies them. A liar can tip a split vote, or force the last round.
+Each participant evaluates the weights of the same rounds on its own held-out rows, and the log
+records these validation losses as `log.Score` entries. The losses are not verified. A dishonest
+peer can decide a split vote, or force the selection of the last round.
+
+No I/O, clock or randomness.
 """
 
 from __future__ import annotations
@@ -17,32 +20,36 @@ from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
 from decentra.runtime.units import format_some
 
-# The validated rounds of a budget. Within these bounds, each epoch ends with one.
+# Bounds on the number of validated rounds per budget. Within these bounds, the last round of each
+# epoch is validated.
 MIN_VALIDATIONS = 3
 MAX_VALIDATIONS = 10
-CLEAR_DIFFERENCE = 0.03  # as a fraction of a peer's initial loss; a smaller one may be noise
-MIN_GAIN = 0.01  # in the same unit; a peer has gained or lost nothing by a smaller one
+CLEAR_DIFFERENCE = 0.03  # as a fraction of a peer's initial loss; less than this may be noise
+MIN_GAIN = 0.01  # in the same unit; smaller changes in a peer's loss are ignored
 MIN_KEPT_GAIN = 3 / 4
-ROUNDING = 0.005  # two measurements of one loss differ by less, also in 16 bits
+ROUNDING = 0.005  # relative tolerance between two measurements of a loss, even in 16-bit precision
 
 Losses = Mapping[int, float]  # one peer's held-out losses, by round
 
 
 def num_validations(manifest: Manifest) -> int:
-    """Returns how many rounds of a budget are validated, with its last one."""
+    """Returns the number of validated rounds in a training budget, including the last round."""
     num_epochs = math.ceil(manifest.stop.epochs or 1)
     return min(max(num_epochs, MIN_VALIDATIONS), MAX_VALIDATIONS)
 
 
 def is_validated(manifest: Manifest, number: int) -> bool:
-    """Returns whether peers score this round. They also score the one at which a run is stopped."""
+    """Returns whether this round is scheduled for validation.
+
+    Peers also validate the round at which a run is stopped.
+    """
     num_slices = manifest.stop.num_slices
     count = num_validations(manifest)
     return number % num_slices in {round(index * num_slices / count) for index in range(count)}
 
 
 def wants_score(state: RunState, number: int) -> bool:
-    """Returns whether the log takes scores of this round."""
+    """Returns whether the log accepts validation losses for this round."""
     last = len(state.closed_rounds)
     if not state.manifest.is_sync or state.is_over or number > last:
         return False
@@ -52,14 +59,17 @@ def wants_score(state: RunState, number: int) -> bool:
 def new_scores(
     state: RunState, name: str, counters: Counters, *, is_enrolling: bool
 ) -> list[log.Score]:
-    """Returns the scores in a trainer's counters that the log lacks. It takes one for a round.
+    """Returns the validation losses in a trainer's report that are not in the log yet.
+
+    The log accepts one `log.Score` per trainer and round.
 
     Args:
-        state: The run.
-        name: The trainer.
-        counters: Its newest report.
-        is_enrolling: It has just connected. If its initial loss has changed, it has other held-out
-            rows or another precision, and its scores begin anew.
+        state: The state of the run.
+        name: The trainer's name.
+        counters: The trainer's latest report.
+        is_enrolling: Whether the trainer has just connected. If its initial loss has changed, it
+            now uses different held-out rows or a different precision, so its earlier losses are
+            discarded.
     """
     if name not in state.participants or state.participants[name].data_size is None:
         return []
@@ -84,13 +94,13 @@ def _differ(first: float | None, second: float | None) -> bool:
 
 
 def owes_last_score(state: RunState, name: str) -> bool:
-    """Returns whether the run is stopping, and a trainer that validates has yet to score it."""
+    """Returns whether the run is stopping and still needs this trainer's final validation loss."""
     known = state.scores.get(name, {})
     return state.is_stopping and bool(known) and len(state.closed_rounds) not in known
 
 
 def result_of(state: RunState) -> log.Result | None:
-    """Returns `choose_result` for the present budget of a run; None in an async one."""
+    """Returns `choose_result` for the run's current budget, or None for an asynchronous run."""
     if not state.manifest.is_sync:
         return None
     losses = {}
@@ -104,7 +114,8 @@ def result_of(state: RunState) -> log.Result | None:
 def losses_in(scores: Mapping[int, log.Score]) -> Losses:
     """Returns the held-out losses in a peer's scores, by round.
 
-    A peer with an initial loss holds rows out, so a later score without one was not finite.
+    A peer with an initial loss has held-out rows. If a later score has no loss, the loss was
+    therefore not finite, and it is returned as infinity.
     """
     if 0 not in scores or scores[0].loss is None:
         return {}
@@ -114,20 +125,21 @@ def losses_in(scores: Mapping[int, log.Score]) -> Losses:
 def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: range) -> log.Result:
     """Returns the last round, unless an earlier one is clearly better.
 
-    An earlier round needs a score of every peer. It has to be clearly better for most peers, to
-    keep `MIN_KEPT_GAIN` of what each has gained by the last round, and to be better in sum. Of
-    several such rounds, the best in sum wins. Each peer's losses count relative to its initial one.
+    An earlier round qualifies only if every peer has validated it. It must also be clearly better
+    for a majority of the peers, retain `MIN_KEPT_GAIN` of each peer's improvement at the last
+    round, and have a lower total loss. If several rounds qualify, the round with the lowest total
+    loss is selected. Each peer's losses are normalised by its initial loss.
 
     Args:
-        manifest: The run's rules.
-        losses: Those of each peer whose rows are in the weights, by name.
-        rounds: From the round with which the budget began to the last one.
+        manifest: The run's configuration.
+        losses: The held-out losses of each peer that contributed to the weights, by name.
+        rounds: The rounds from the start of the current budget to the last round.
     """
     last = rounds[-1]
     if manifest.memorise:
-        return log.Result(last, "the run is to learn its rows by heart")
+        return log.Result(last, "the run is meant to memorise its rows")
     if unscored := [name for name in losses if not {0, last} <= losses[name].keys()]:
-        return log.Result(last, f"no held-out loss compares the rounds for {_listed(unscored)}")
+        return log.Result(last, f"there are no held-out losses to compare for {_listed(unscored)}")
 
     reason = "no earlier round is clearly better for most peers"
     if rounds[0]:
@@ -150,12 +162,13 @@ def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: rang
 
 
 def _objection_to(losses: Mapping[str, Losses], number: int, last: int) -> str:
-    """Returns why a round must not be the result although most peers prefer it, or ""."""
+    """Returns why a round is ineligible although most peers prefer it, or "" if it is eligible."""
     if unscored := [name for name in losses if number not in losses[name]]:
-        return f"has no score of {_listed(unscored)}"
+        return f"was not validated by {_listed(unscored)}"
     losers = [name for name in losses if _loses_gain(losses[name], number, last)]
     if not losers and _sum_of(losses, number) > _sum_of(losses, last):
-        # With labels, most of a gain is their format. A peer can keep that and lose its topics.
+        # In classification, most of the improvement comes from learning the label format. A round
+        # can retain that part and still be worse on a peer's own classes.
         losers = [name for name in losses if losses[name][number] > losses[name][last]]
     return f"worse for {_listed(losers)}" if losers else ""
 

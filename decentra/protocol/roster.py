@@ -1,10 +1,12 @@
-"""The participants of each round, in a sync run. No I/O, no clock, no randomness.
+"""The roster of a synchronous run: the participants that each round waits for.
 
-Round k takes one delta from each participant, for slice k of its rows, and closes when all have
-delivered. The participants are the names that the host has invited, and the trainers that have
-declared their rows. Only the organiser lets a round go on without one.
+Each participant's training steps are split into one *slice* per round. Round k takes one delta from
+each participant, trained on slice k, and closes when all participants have delivered. The
+participants are the names that the host has invited and the trainers that have declared their data
+size. Only the organiser can let a round proceed without a participant.
 
-All of this follows from the log. `tests/unit/protocol/test_slices_toy.py` searches the rule.
+The roster is derived entirely from the log. `tests/unit/protocol/test_slices_toy.py` checks these
+rules by exhaustive search. No I/O, no clock, no randomness.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from decentra.protocol.run_state import RunState
 
 
 def is_dismissed(state: RunState, participant: log.Participant) -> bool:
-    """Returns whether a participant is revoked, or cannot come to train."""
+    """Returns whether a participant has been revoked or can no longer join as a trainer."""
     member = state.member_named(participant.name)
     if member is None:
         return participant.invite in state.revoked or participant.invite in state.closed_invites
@@ -28,13 +30,13 @@ def is_dismissed(state: RunState, participant: log.Participant) -> bool:
 
 
 def expected(state: RunState) -> list[log.Participant]:
-    """Returns the participants whose slices the open round takes."""
+    """Returns the participants that are expected to contribute to the open round."""
     unexcused = [each for each in state.participants.values() if not each.is_excused]
     return [participant for participant in unexcused if not is_dismissed(state, participant)]
 
 
 def awaited(state: RunState, delivered: Collection[PeerId]) -> list[log.Participant]:
-    """Returns the participants whose slices the open round lacks, if these peers have delivered."""
+    """Returns the participants that the open round still waits for, given who has delivered."""
     if state.open_round is None:
         return []
     names = {state.members[peer].name for peer in delivered if peer in state.members}
@@ -48,7 +50,7 @@ def is_complete(state: RunState, delivered: Collection[PeerId]) -> bool:
 
 
 def is_whole_slice(state: RunState, peer: PeerId, fragments: Collection[FragmentId]) -> bool:
-    """Returns whether these fragments include all that a member trains."""
+    """Returns whether `fragments` includes every fragment that the peer trains."""
     member = state.members.get(peer)
     if member is None or not fragments:
         return False
@@ -64,9 +66,9 @@ def senders(state: RunState, fragment: FragmentId) -> set[PeerId]:
 
 
 def counted_fractions(state: RunState) -> dict[str, float]:
-    """Returns by name which fraction of a participant's declared steps counts for its weight.
+    """Returns, by name, the fraction of each participant's declared steps that sets its weight.
 
-    Steps count up to `outer.max_weight` times the median participant's.
+    Steps are capped at `outer.max_weight` times the steps of the median participant.
     """
     steps = {}
     for participant in state.participants.values():
@@ -77,7 +79,7 @@ def counted_fractions(state: RunState) -> dict[str, float]:
 
 
 def capped_step_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[str, float]:
-    """Returns `counted_fractions` for these declared steps, before any order of the organiser."""
+    """Returns `counted_fractions` for these declared steps, ignoring the organiser's exemptions."""
     if not outer.clipping:
         return dict.fromkeys(steps, 1.0)
     max_steps = outer.max_weight * median_high(steps.values() or [0])
@@ -85,10 +87,11 @@ def capped_step_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[st
 
 
 def kept_slices(state: RunState, name: str) -> list[float | None]:
-    """Returns a participant's `ClosedRound.kept` for each closed round, from the first on.
+    """Returns a participant's `ClosedRound.kept` for each closed round, oldest first.
 
-    A slice of a sample is only a part of a slice of all rows. So it counts by its size, against
-    the largest that the participant has trained on within the same budget.
+    A participant that trained on a sample of its rows covered only part of a full slice. Each
+    fraction is therefore scaled by the participant's data size in that round, relative to its
+    largest data size within the same budget.
     """
     index = list(state.participants).index(name)
     num_slices = state.manifest.stop.num_slices
@@ -104,19 +107,22 @@ def kept_slices(state: RunState, name: str) -> list[float | None]:
 
 
 def _figure_of(figures: Sequence[float | None], index: int) -> float | None:
-    """Returns a participant's figure of a round; None if it joined after that round."""
+    """Returns a participant's value for a round, or None if it joined after that round."""
     return figures[index] if index < len(figures) else None
 
 
 def num_missed_steps(state: RunState, name: str, size: DataSize) -> int:
-    """Returns a participant's steps in the rounds that closed without it, also before it came."""
+    """Returns a participant's steps in the rounds that it missed, including before it joined."""
     slices = enumerate(kept_slices(state, name), start=1)
     missed = [number for number, kept in slices if kept is None]
     return sum(len(size.steps_of(number, state.manifest.stop.num_slices)) for number in missed)
 
 
 def expected_rounds(state: RunState, name: str, num_rounds: int | None = None) -> range:
-    """Returns the closed rounds, up to `num_rounds`, from the budget in which this name came."""
+    """Returns the closed rounds to which a participant was expected to contribute.
+
+    The range starts with the budget during which the participant joined, and ends at `num_rounds`.
+    """
     index = list(state.participants).index(name)
     num_before = sum(index >= len(closed.kept) for closed in state.closed_rounds)
     first = num_before - num_before % state.manifest.stop.num_slices + 1
@@ -124,7 +130,7 @@ def expected_rounds(state: RunState, name: str, num_rounds: int | None = None) -
 
 
 def coverage(state: RunState, name: str, num_rounds: int | None = None) -> float:
-    """Returns how much of a participant's steps in its `expected_rounds` counts: from 0 to 1."""
+    """Returns the fraction of a participant's steps in its `expected_rounds` that was merged."""
     num_slices = state.manifest.stop.num_slices
     size = state.participants[name].data_size or DataSize(0, num_slices)
     slices = kept_slices(state, name)

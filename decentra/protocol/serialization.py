@@ -1,7 +1,8 @@
 """Converts messages and log entries to canonical JSON, and back. No I/O.
 
-Unknown fields are ignored in messages, so that a long run survives an update of some of its peers.
-They are refused in whatever is stored, since all parties have to read that in the same way.
+Unknown fields in messages are ignored, so that a long run keeps working when some of its peers
+upgrade decentra. Unknown fields in stored data are rejected, because all parties must interpret
+that data identically.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ def _adapter(cls: Any, extra: Extra = "forbid") -> TypeAdapter[Any]:
     config = ConfigDict(
         strict=True, extra=extra, allow_inf_nan=False, ser_json_bytes="hex", val_json_bytes="hex"
     )
-    # pydantic takes no configuration for a dataclass, but the dataclass inherits that of its
-    # container. So every value is wrapped in a tuple of one.
+    # pydantic does not accept a configuration for a dataclass, but a dataclass inherits the
+    # configuration of its container. Every value is therefore wrapped in a one-element tuple.
     return TypeAdapter(tuple[cls], config=config)
 
 
 def schema_of(cls: Any, generator: type[GenerateJsonSchema] = GenerateJsonSchema) -> dict[str, Any]:
-    """Returns the JSON Schema of what `from_bytes` accepts for a class, in a list of one."""
+    """Returns the JSON Schema that `from_bytes` accepts for a class, as a one-element array."""
     return _adapter(cls).json_schema(schema_generator=generator)
 
 
 def to_bytes(value: Any) -> bytes:
-    """Returns a dataclass as UTF-8 JSON. Equal values give equal bytes."""
+    """Serialises a dataclass to UTF-8 JSON. Equal values produce identical bytes."""
     cls: Any = type(value)
     wrapped = _adapter(cls).dump_json((value,))
     return wrapped[1:-1]
@@ -48,20 +49,20 @@ def to_bytes(value: Any) -> bytes:
 def from_bytes(
     cls: type[T], data: bytes, *, max_bytes: int = DEFAULT_MAX_BYTES, extra: Extra = "forbid"
 ) -> T:
-    """Parses what `to_bytes` returned. Unprintable characters in strings become spaces.
+    """Parses the output of `to_bytes`. Unprintable characters in strings are replaced by spaces.
 
     Args:
         cls: The expected dataclass.
-        data: Bytes from anyone.
-        max_bytes: The longest JSON that is parsed.
-        extra: What happens to unknown fields.
+        data: The untrusted input.
+        max_bytes: The maximum size of the input.
+        extra: Whether unknown fields are rejected or ignored.
 
     Raises:
-        RejectedPayload: The bytes are too long, or are not exactly a value of this class.
+        RejectedPayload: The input is too long, or is not a valid value of this class.
     """
     if len(data) > max_bytes:
         raise RejectedPayload(
-            "size", f"{len(data)} bytes of {cls.__name__}, at most {max_bytes} are read"
+            "size", f"{len(data)} bytes of {cls.__name__}, expected at most {max_bytes}"
         )
     hashable_cls: Any = cls
     may_be_unprintable = b"\\" in data or b"\x7f" in data or not data.isascii()
@@ -79,12 +80,12 @@ def from_bytes(
 def _describe(cls: type, error: ValidationError) -> str:
     first = error.errors(include_url=False, include_context=False)[0]
     path = ".".join(str(part) for part in (cls.__name__, *first["loc"][1:]))
-    safe_path = _printable(path[:200])  # the sender chose the name of an unknown key
+    safe_path = _printable(path[:200])  # the path may contain a key that the sender chose
     return f"{safe_path}: {first['msg']}, got {str(first['input'])[:40]!r}"
 
 
 def _printable(value: Any) -> Any:
-    """Replaces the characters in a JSON value that could repaint the terminal that shows them."""
+    """Replaces unprintable characters in a JSON value, to prevent terminal escape sequences."""
     if isinstance(value, str):
         return "".join(char if char.isprintable() else " " for char in value)
     if isinstance(value, list):
@@ -97,22 +98,22 @@ def _printable(value: Any) -> Any:
 class Tagged(Protocol):
     """A message or a log entry.
 
-    Its tag and the names of its fields are the format on the wire and on disk. The name of its
-    class is not.
+    The tag and the field names are part of the wire format and the on-disk format. The class name
+    is not.
     """
 
     TAG: ClassVar[str]
 
 
 def classes_by_tag(*classes: type[Any]) -> dict[str, type[Any]]:
-    """Returns the table that `unpack` needs, for the `Tagged` classes that may arrive."""
+    """Returns the mapping from tags to `Tagged` classes that `unpack` requires."""
     table = {cls.TAG: cls for cls in classes}
     assert len(table) == len(classes), "two classes have the same tag"
     return table
 
 
 def pack(message: Any) -> bytes:
-    """Returns the tag of a `Tagged` message, a space, and its fields as JSON."""
+    """Serialises a `Tagged` message as its tag, a space, and its fields as JSON."""
     tag: str = message.TAG
     return tag.encode() + b" " + to_bytes(message)
 
@@ -124,16 +125,16 @@ def unpack(
     max_bytes: int = DEFAULT_MAX_BYTES,
     extra: Extra = "ignore",
 ) -> Any:
-    """Parses what `pack` returned.
+    """Parses the output of `pack`.
 
     Args:
-        data: Bytes from anyone.
-        classes: The messages that may arrive, from `classes_by_tag`.
-        max_bytes: The longest JSON that is parsed.
-        extra: What happens to unknown fields.
+        data: The untrusted input.
+        classes: The accepted message classes, from `classes_by_tag`.
+        max_bytes: The maximum size of the JSON body.
+        extra: Whether unknown fields are rejected or ignored.
 
     Raises:
-        RejectedPayload: The bytes are none of these messages.
+        RejectedPayload: The input is not a valid message of any of these classes.
     """
     tag, _, body = data.partition(b" ")
     tag = tag[:MAX_TAG_BYTES]

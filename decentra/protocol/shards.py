@@ -1,8 +1,11 @@
-"""The readers and positions of the shards of a public dataset. No I/O, clock or randomness.
+"""Tracks the readers and read positions of a public dataset's shards (ranges of rows).
 
-A reader reports how far it is in its shards, again and again. The service answers whenever the
-reader should have other shards than it names. So lost messages and restarts need no messages of
-their own. `ShardCursor` is the reader's side, and `shard_assigner` has the service's decisions.
+A reader periodically reports its position in each of its shards. The service replies whenever the
+reported shards differ from the assigned ones, so no special messages are needed to handle message
+loss or restarts. `ShardCursor` implements the reader's side, and `shard_assigner` implements the
+service's side.
+
+No I/O, clock or randomness.
 """
 
 from __future__ import annotations
@@ -18,12 +21,12 @@ from decentra.config import DatasetSpec
 from decentra.ids import PeerId
 from decentra.protocol.bounds import Count, Label
 
-SHARDS_PER_READER = 2  # it downloads the second while it trains on the first
+SHARDS_PER_READER = 2  # a reader downloads the second shard while it trains on the first
 
 
 @dataclass(frozen=True, slots=True)
 class ShardPosition:
-    """The first `num_read` rows of a shard are read. See `DatasetSpec.rows_of_shard`."""
+    """A position in a shard: `num_read` rows have been read. See `DatasetSpec.rows_of_shard`."""
 
     number: Count
     num_read: Count = 0
@@ -34,9 +37,9 @@ ShardPositions = Annotated[tuple[ShardPosition, ...], Field(max_length=SHARDS_PE
 
 @dataclass(frozen=True, slots=True)
 class ShardReport:
-    """A trainer reads the dataset, and has come this far. Nothing verifies it.
+    """A trainer's current positions in its shards. The positions are not verified.
 
-    `dataset` is the `DatasetSpec.id` of the dataset that the positions are in.
+    `dataset` is the `DatasetSpec.id` of the dataset that the positions refer to.
     """
 
     TAG: ClassVar[str] = "shard-report"
@@ -47,7 +50,7 @@ class ShardReport:
 
 @dataclass(frozen=True, slots=True)
 class ShardGrant:
-    """The receiver has these shards of the dataset and no others, from these positions on."""
+    """The complete set of shards assigned to the receiver, with the positions to read from."""
 
     TAG: ClassVar[str] = "shard-grant"
 
@@ -57,7 +60,7 @@ class ShardGrant:
 
 @dataclass(frozen=True, slots=True)
 class DealtShard:
-    """A shard in the log, with its reader and the number of rows that are read."""
+    """A shard assignment in the log: the shard, its reader and the number of rows read so far."""
 
     number: Count
     reader: PeerId
@@ -71,11 +74,11 @@ def unread_rows(dataset: DatasetSpec, shard: ShardPosition | DealtShard) -> rang
 
 @dataclass
 class ShardTable:
-    """The shards as they follow from the log.
+    """The shard assignments, derived from the log.
 
     Attributes:
-        num_dealt: All shards below this number have been dealt.
-        unfinished: Those of them that have unread rows, by number.
+        num_dealt: The number of shards assigned so far. Shards are assigned in numerical order.
+        unfinished: The assigned shards that still have unread rows, by shard number.
     """
 
     num_dealt: int = 0
@@ -93,19 +96,19 @@ class ShardTable:
 
 @dataclass
 class ShardCursor:
-    """A reader's place in its shards.
+    """A reader's position in its assigned shards.
 
     Attributes:
         dataset: The run's dataset.
-        num_read: The rows that are read of each shard, in the order of reading. A finished shard
-            stays until the service has taken it back.
+        num_read: The number of rows read from each shard, in reading order. A finished shard
+            remains here until the service unassigns it.
     """
 
     dataset: DatasetSpec
     num_read: dict[int, int] = field(default_factory=dict)
 
     def on_grant(self, grant: ShardGrant) -> None:
-        """Takes the granted shards. The service may not know of the newest rows yet."""
+        """Switches to the granted shards, keeping local positions that are ahead of the grant."""
         if grant.dataset != self.dataset.id:
             return
         granted = {position.number: position.num_read for position in grant.positions}
@@ -116,7 +119,7 @@ class ShardCursor:
         self.num_read = kept | granted
 
     def report(self) -> ShardReport:
-        """Returns how far this reader is."""
+        """Returns a report of this reader's current positions."""
         positions = [ShardPosition(number, count) for number, count in self.num_read.items()]
         return ShardReport(self.dataset.id, tuple(positions))
 
@@ -129,6 +132,6 @@ class ShardCursor:
         return unread
 
     def advance(self) -> None:
-        """Counts the first row of `unread` as read."""
+        """Marks the first row of `unread` as read."""
         for number in islice(self.unread(), 1):
             self.num_read[number] += 1

@@ -1,9 +1,9 @@
-"""Whom to ask for a blob. No I/O, no clock, no randomness.
+"""Chooses the peers from which to download a blob. No I/O, no clock, no randomness.
 
-For each blob, the peers with an open port are ranked by a hash, and form a binary tree in that
-order. The first two ask the host, so it sends two copies however many peers there are. Every other
-peer asks its way up the tree, and the host last. A peer waits only for higher ranks, so no two wait
-for each other.
+For each blob, the peers with an open port are ranked by a hash and arranged in a binary tree in
+that order. The first two peers download from the host, so the host sends two copies regardless of
+the number of peers. Every other peer tries its ancestors in the tree, starting with its parent, and
+tries the host last. A peer only waits for higher-ranked peers, which rules out deadlocks.
 """
 
 from __future__ import annotations
@@ -24,13 +24,14 @@ FAN_OUT = 2
 def higher_ranks(
     digest: Digest, me: PeerId, reachable: Collection[PeerId], origin: PeerId = NO_PEER
 ) -> list[PeerId]:
-    """Returns the peers that `me` asks before the host, in order.
+    """Returns the peers that `me` should try before the host, in order.
 
     Args:
-        digest: The blob.
-        me: The peer that wants it. If it is not reachable, it is a leaf of the tree.
-        reachable: The peers with an open port, without the host.
-        origin: The reducer that made the blob. It has the first rank, since it needs no source.
+        digest: The digest of the blob.
+        me: The downloading peer. If it has no open port, it is a leaf of the tree.
+        reachable: The peers with an open port, excluding the host.
+        origin: The reducer that created the blob. It is ranked first, because it already has the
+            blob.
     """
     ranked = sorted(reachable, key=partial(rendezvous, digest))
     ranked.sort(key=lambda peer: peer != origin)
@@ -47,17 +48,17 @@ def higher_ranks(
 
 @dataclass
 class Backoff:
-    """The peers that have failed this one: as sources, as reducers or as neighbours.
+    """Exponential backoff for peers that failed as download sources, reducers or neighbours.
 
-    A peer is avoided for twice as long after each failure. Every `now` is in seconds of one
-    monotonic clock.
+    The time for which a peer is avoided doubles with each failure. All `now` arguments are in
+    seconds on the same monotonic clock.
     """
 
     _until: dict[PeerId, float] = field(default_factory=dict)
     _num_failures: Counter[PeerId] = field(default_factory=Counter)
 
     def add(self, peer: PeerId, now: float) -> None:
-        """Notes a failure. Those of requests that ran at the same time count once."""
+        """Records a failure. Failures of concurrent requests are counted once."""
         if now < self._until.get(peer, now):
             return
         pause_s = min(timing.FIRST_BACKOFF_S * 2 ** self._num_failures[peer], timing.EXPIRY_S)
@@ -66,7 +67,7 @@ class Backoff:
             self._num_failures[peer] += 1
 
     def forget(self, peer: PeerId) -> None:
-        """Forgets the failures of a peer that has restarted or moved."""
+        """Clears the failures of a peer that has restarted or changed its address."""
         self._until.pop(peer, None)
         self._num_failures.pop(peer, None)
 

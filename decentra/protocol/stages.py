@@ -1,4 +1,7 @@
-"""The stages of a run as they follow from its log, and their descriptions for people. No I/O."""
+"""The stages of a run, derived from its log, and their human-readable descriptions.
+
+A stage is a phase of training with its own budget, learning rate and dataset. No I/O.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,9 @@ class Stage:
     """A stage that has begun.
 
     Attributes:
-        spec: Its plan.
-        start: The run's rounds and tokens when it began.
-        dataset: The public dataset that it reads, which may be that of an earlier stage.
+        spec: The stage's configuration.
+        start: The run's round and token counts when the stage began.
+        dataset: The stage's public dataset, which may be inherited from an earlier stage.
     """
 
     spec: StageSpec
@@ -29,7 +32,7 @@ class Stage:
     dataset: DatasetSpec | None
 
     def describe(self) -> str:
-        """Returns its budget, its learning rate and its data."""
+        """Returns a description of the stage's budget, learning rate and data."""
         spec = self.spec
         rate = f"a learning rate of {spec.peak_lr:.2g}"
         if spec.peak_lr > spec.start_lr:
@@ -42,7 +45,7 @@ class Stage:
         return f"{describe_limits(spec.stop)}, at {rate}, on {data}"
 
     def describe_usage(self, used: ResumePoint) -> str:
-        """Returns its plan, and the rounds and the tokens that it has had."""
+        """Returns a description of the stage, and of the rounds and tokens trained in it."""
         return (
             f"Stage {self.spec.number}, after round {self.start.num_rounds}: {self.describe()}. "
             f"Trained: {format_count(used.num_tokens)} tokens in "
@@ -51,7 +54,7 @@ class Stage:
 
 
 def describe_limits(stop: StopSpec) -> str:
-    """Returns the budget of an async run or of one of its stages."""
+    """Returns a description of the budget of an asynchronous run or of one of its stages."""
     limits = []
     if stop.rounds is not None:
         limits.append(pluralise(min(stop.rounds, MAX_COUNT), "round"))
@@ -64,7 +67,7 @@ def describe_limits(stop: StopSpec) -> str:
 
 
 def usage_of(stages: Sequence[Stage], now: ResumePoint) -> list[ResumePoint]:
-    """Returns the rounds and the tokens of each stage, given the run's present counts."""
+    """Returns the rounds and tokens trained in each stage, given the run's current counts."""
     ends = [*(stage.start for stage in stages[1:]), now]
     return [end.since(stage.start) for stage, end in zip(stages, ends, strict=True)]
 

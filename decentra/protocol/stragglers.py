@@ -1,17 +1,19 @@
-"""How long to wait for things that should arrive together. No I/O, no clock, no randomness.
+"""Decides how long a round waits for stragglers. No I/O, no clock, no randomness.
 
 A reducer waits for the deltas of a fragment's trainers, and a trainer waits for the updates of its
-fragments. Both are called sources here.
+fragments. This module calls both the trainers and the fragments *sources*.
 
-A source's duration is the time from the round that had its last delta to the arrival of its next
-one. A source that takes more than twice as long as the quicker half is a straggler. Stragglers are
-not waited for until they were on time twice in a row, so a source that becomes slow delays the
-others once. What arrives late counts in the next round.
+A source's duration is the time from the end of the round that included its last delta to the
+arrival of its next delta. A source that takes more than twice as long as the faster half of the
+sources is a straggler. Rounds do not wait for a straggler until it has been on time twice in a row,
+so a source that slows down delays the others only once. Late arrivals are included in the next
+round.
 
-A source's first duration is too short, since its work began at an unknown earlier time. Among many
-sources that does little harm. Of two, however, one alone is the quicker half. Its first duration
-would make the other seem slow, and two equal trainers would take turns in rounds of their own. So
-that duration is not held against the other source.
+A source's first duration is an underestimate, because its work began at an unknown earlier time.
+This matters little with many sources. With two sources, however, the faster half is a single
+source. Its first duration would make the other source look slow, and two equally fast trainers
+would end up alternating in separate rounds. In that case the first duration is not used to classify
+the other source.
 """
 
 from __future__ import annotations
@@ -25,46 +27,48 @@ from decentra.protocol import timing
 
 Source = TypeVar("Source", bound=Hashable)
 
-# Processes on busy machines are late by fractions of a second, which says nothing about them.
+# Processes on busy machines can be late by a fraction of a second without being stragglers.
 MARGIN_S = timing.TICK_S
 NUM_ON_TIME_TO_RECOVER = 2
-# How long one of two sources waits for the other's first delta. Peers that are started together are
-# ready some seconds apart.
+# With two sources, how long one waits for the other's first delta. Peers that are started together
+# become ready a few seconds apart.
 FIRST_WAIT_S = timing.CALL_S
-# A source's usual duration is the longest of this many. After a late delta the next one comes at
-# once, which would make all other sources seem slow.
+# A source's typical duration is the maximum of this many recent durations. A late delta is followed
+# immediately by the next one, and that short duration would make all other sources look slow.
 NUM_DURATIONS = 4
 
 
 @dataclass
 class StragglerPolicy(Generic[Source]):
-    """Decides when a round goes on without the sources that are missing.
+    """Decides when a round proceeds without the sources that have not arrived.
 
-    In all methods, `expected` are the sources that take part in the round, and `arrived` are those
-    that have delivered, with their times. Times are seconds of one monotonic clock.
+    In all methods, `expected` contains the sources that take part in the round, and `arrived` maps
+    the sources that have delivered to their arrival times. All times are in seconds on the same
+    monotonic clock.
 
     Attributes:
-        max_wait_s: The longest wait.
-        round_began_at: When the previous round was closed, or else when the first source arrived.
+        max_wait_s: The maximum time to wait.
+        round_began_at: The time at which the previous round closed. In the first round, the time at
+            which the first source arrived.
     """
 
     max_wait_s: float
     round_began_at: float = 0.0
-    # How often in a row each straggler was on time. This is kept while it is not its turn.
+    # Each straggler's number of consecutive on-time arrivals. It is kept between a trainer's turns.
     _stragglers: dict[Source, int] = field(default_factory=dict)
-    _started_at: dict[Source, float] = field(default_factory=dict)  # its last round's end
+    _started_at: dict[Source, float] = field(default_factory=dict)  # end of the source's last round
     _durations_s: dict[Source, list[float]] = field(default_factory=dict)  # newest last
 
     def is_enough(
         self, expected: Collection[Source], arrived: Mapping[Source, float], now: float
     ) -> bool:
-        """Returns whether the round should go on with the sources that have arrived."""
+        """Returns whether the round should proceed with the sources that have arrived."""
         if not arrived:
             return False
         return not self._awaited(expected, arrived) or now >= self.deadline(expected, arrived)
 
     def deadline(self, expected: Collection[Source], arrived: Mapping[Source, float]) -> float:
-        """Returns the time at which the round goes on without the missing sources."""
+        """Returns the time at which the round proceeds without the missing sources."""
         awaited = self._awaited(expected, arrived)
         since = max((self._start_of(source) for source in awaited), default=self.round_began_at)
         present = [source for source in expected if source in arrived]
@@ -99,7 +103,7 @@ class StragglerPolicy(Generic[Source]):
     def close_round(
         self, expected: Collection[Source], arrived: Mapping[Source, float], now: float
     ) -> None:
-        """Ends a round. The sources that were awaited in vain become stragglers."""
+        """Ends a round, and marks the awaited sources that did not arrive as stragglers."""
         for source in self._awaited(expected, arrived):
             self._stragglers[source] = 0
         for source in self._started_at.keys() - expected:
@@ -109,10 +113,10 @@ class StragglerPolicy(Generic[Source]):
         self.round_began_at = now
 
     def forget(self, source: Source) -> None:
-        """Drops what is known about a source that has left.
+        """Removes all records of a source that has left.
 
-        Durations are not dropped between a trainer's turns. A rested trainer answers at once, which
-        would make the others seem slow.
+        Durations are not removed between a trainer's turns. A trainer that has been waiting for its
+        turn responds immediately, which would make the others look slow.
         """
         self._stragglers.pop(source, None)
         self._started_at.pop(source, None)
@@ -122,10 +126,10 @@ class StragglerPolicy(Generic[Source]):
         return self._started_at.get(source, self.round_began_at)
 
     def _min_wait_s(self, source: Source) -> float:
-        """Returns how long one of two sources is awaited while the other's pace is unknown."""
+        """Returns how long to wait for one of two sources while the other's pace is unknown."""
         if source not in self._started_at:  # it may still be starting up, or be far slower
             return FIRST_WAIT_S
-        if not self._is_pace_known(source):  # it was the first to deliver, so it is hardly slower
+        if not self._is_pace_known(source):  # it delivered first, so it cannot be much slower
             return self.max_wait_s
         return _allowed_s(self._usual_s(source))
 

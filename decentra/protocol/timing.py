@@ -1,42 +1,42 @@
-"""The protocol's time constants, in seconds. All follow from the first three.
+"""The protocol's time constants, in seconds. All of them are derived from the first three.
 
-None of them depends on how fast a training step is. Those that depend on the size of a run's
-deltas are in its manifest, see `config.sections.RoundSpec`.
+None of them depends on the duration of a training step. Timeouts that depend on the size of a run's
+deltas are set in its manifest. See `config.sections.RoundSpec`.
 """
 
-RETRY_S = 1.0  # the pause after something failed, and the resolution of all deadlines
-CALL_S = 10 * RETRY_S  # a small request and its answer, on a saturated home link
-EXPIRY_S = 60 * CALL_S  # what was learnt about a peer is forgotten after this
+RETRY_S = 1.0  # the delay before a retry, and the resolution of all deadlines
+CALL_S = 10 * RETRY_S  # timeout for a small request and its response on a saturated home link
+EXPIRY_S = 60 * CALL_S  # information about a peer expires after this time
 
 # ---------------------------------------------------------------- streams
 
-IDLE_S = 2 * CALL_S  # the longest silence inside a transfer
+IDLE_S = 2 * CALL_S  # inactivity timeout during a transfer
 DIAL_S = CALL_S / 2
-FLUSH_S = 2 * RETRY_S  # for the last messages on a stream
-RECONNECT_S = 3 * RETRY_S  # what is left of a peer's lease when its stream ends
+FLUSH_S = 2 * RETRY_S  # timeout for sending the last messages on a stream
+RECONNECT_S = 3 * RETRY_S  # a peer's lease is cut to this duration when its stream ends
 MAX_RECONNECT_PAUSE_S = 8 * RETRY_S
 
 # ---------------------------------------------------------------- the service
 
 TICK_S = RETRY_S / 4
-# A host waits this long for its peers before it begins a term, so each has tried once to connect.
+# A host waits this long before it begins a term, so that every peer has tried to connect once.
 TERM_WAIT_S = MAX_RECONNECT_PAUSE_S + DIAL_S + 2 * RETRY_S
-# For a call that writes the log. It is longer than that wait.
+# Timeout for a call that writes to the log. It must be longer than `TERM_WAIT_S`.
 WRITE_S = TERM_WAIT_S + CALL_S
 
 # ---------------------------------------------------------------- between peers
 
-GOSSIP_S = CALL_S  # between two comparisons of the log with a neighbour
-NEIGHBOUR_S = 12 * GOSSIP_S  # between two changes of neighbours
-VISIT_S = EXPIRY_S / 2  # for one comparison, which may bring a large snapshot
-FIRST_BACKOFF_S = 3 * CALL_S  # a peer that has failed is avoided this long, and then twice as long
-SAVE_S = CALL_S / 2  # between two writes of a peer's state
-LINGER_S = RETRY_S / 20  # fragments wait for each other while small deltas arrive this closely
+GOSSIP_S = CALL_S  # interval between log comparisons with a neighbour
+NEIGHBOUR_S = 12 * GOSSIP_S  # interval between changes of neighbours
+VISIT_S = EXPIRY_S / 2  # timeout for one log comparison, which may transfer a large snapshot
+FIRST_BACKOFF_S = 3 * CALL_S  # initial backoff for a failed peer; doubles with each failure
+SAVE_S = CALL_S / 2  # interval between writes of a peer's state
+LINGER_S = RETRY_S / 20  # small deltas that arrive within this interval are batched
 
-# A source may take as long as if it shared an uplink of 10 Mbit/s among fifty downloads.
+# The minimum speed of a download source: a 10 Mbit/s uplink shared among fifty downloads.
 MIN_BYTES_PER_S = 25e3
 
 
 def transfer_s(num_bytes: int) -> float:
-    """Returns how long a source may take to send these bytes, or to begin a blob of this size."""
+    """Returns the timeout for a source to send this many bytes, or to start a blob of this size."""
     return IDLE_S + num_bytes / MIN_BYTES_PER_S

@@ -1,7 +1,8 @@
-"""The rules by which an update counts. Pure functions, which reducers and the service share.
+"""Rules that decide whether an update may be committed, shared by reducers and the service.
 
-`tests/unit/protocol/test_every_history.py` switches off each rule that keeps training from being
-lost or counted twice, and finds a history that breaks without it.
+All functions are pure. `tests/unit/protocol/test_every_history.py` disables, one at a time, each
+rule that prevents training progress from being lost or merged twice, and finds a history that fails
+without it.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ MAX_LAST_DELTAS = 2  # after a stop: the delta in flight, and one with the remai
 
 
 def num_parts(fragment: FragmentId) -> int:
-    """Returns how many token counts a fragment has: one for each expert, or one in all."""
+    """Returns a fragment's number of token counts: one per expert, or 1 if it has no experts."""
     return len(experts_of(module_of_fragment(fragment))) or 1
 
 
 def update_counts(state: RunState, peers: Mapping[PeerId, PeerView], report: UpdateReport) -> bool:
-    """Returns whether an update is still for the newest weights, and all its deltas count.
+    """Returns whether an update is based on the latest weights and all its deltas may be merged.
 
-    A reducer whose update no longer counts sees that in its own copy of the state, so the service
-    never has to tell it.
+    A reducer detects an outdated update from its own copy of the state, so the service does not
+    need to notify it.
     """
     if not starts_from_newest_weights(state, report) or not state.is_trusted(report.reducer):
         return False
@@ -42,12 +43,12 @@ def update_counts(state: RunState, peers: Mapping[PeerId, PeerView], report: Upd
 
 
 def starts_from_newest_weights(state: RunState, report: UpdateReport) -> bool:
-    """Returns whether no other update or rollback has moved the fragment since."""
+    """Returns whether the fragment is unchanged since the update was computed."""
     return report.start == state.fragment_states[report.fragment].entry
 
 
 def find_defect(state: RunState, report: UpdateReport) -> str | None:
-    """Returns what is wrong with the figures of a report, which go into the log; else None."""
+    """Validates the values in a report before they are logged. Returns the error, or None."""
     senders = {delta.peer for delta in report.included}
     is_each_once = 0 < len(senders) == len(report.included)
     are_in_range = all(0 <= delta.num_tokens <= MAX_DELTA_TOKENS for delta in report.included)
@@ -62,7 +63,7 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
     limit = limits.limit_of(state.staged_manifest, state.fragment_states[report.fragment])
     excess = report.magnitude.ratio_to(limit)
     if excess > 1:
-        return f"it is {excess:.3g} times as long as its limit"
+        return f"its norm is {excess:.3g} times the limit"
 
     if not 0 < report.num_bytes <= MAX_UPDATE_BYTES:
         return f"an update cannot have {report.num_bytes} bytes"
@@ -80,10 +81,10 @@ def delta_counts(
 
     Args:
         state: The state of the run.
-        peers: The peers that the service knows.
+        peers: The peers that are known to the service.
         fragment: The fragment that the delta changes.
-        sender: Its trainer.
-        delta_id: Identifies it.
+        sender: The trainer that sent the delta.
+        delta_id: The id of the delta.
     """
     newest = state.newest_delta(sender, fragment)
     if not may_train(state, sender, fragment) or not is_open(state, fragment, delta_id, newest):
@@ -98,13 +99,13 @@ def delta_counts(
 
 
 def is_for_next_round(state: RunState, delta_id: DeltaId) -> bool:
-    """Returns whether a slice continues the last closed round, whatever its process and term."""
+    """Returns whether a delta builds on the last closed round, regardless of process and term."""
     num_closed = len(state.closed_rounds)
     return delta_id.round == num_closed + 1 and delta_id.start == state.weights_of_round(num_closed)
 
 
 def has_deltas_left(newest: log.MergedDelta | None) -> bool:
-    """Returns whether a trainer may send a delta after this one. Only a stop limits them."""
+    """Returns whether a trainer may send another delta. Deltas are only limited after a stop."""
     return newest is None or newest.num_since_stop < MAX_LAST_DELTAS
 
 
@@ -114,23 +115,24 @@ def may_train(state: RunState, sender: PeerId, fragment: FragmentId) -> bool:
     if member is None or member.role is not Role.TRAINER or sender in state.revoked:
         return False
     if not state.manifest.placement.has_fixed_shares:
-        return True  # experts can move, and a delta may be older than the move
-    # `pull --without` relies on a peer's data being in no other experts than its own.
+        return True  # experts can be reassigned, and the delta may predate the reassignment
+    # `pull --without` requires that a peer's data only affects the experts that it owns.
     return is_trained(module_of_fragment(fragment), member.experts)
 
 
 def is_from_newest_process(sender: PeerView | None, delta_id: DeltaId) -> bool:
     """Returns whether the sender has not restarted since it encoded the delta.
 
-    The log knows only a peer's newest delta, so it cannot tell whether that one was merged.
+    The log state records only a peer's latest merged delta, so it cannot show whether a delta from
+    an earlier process was already merged.
     """
     return sender is not None and delta_id.process == sender.process
 
 
 def is_for_this_term(state: RunState, delta_id: DeltaId) -> bool:
-    """Returns whether the delta was offered in the current term.
+    """Returns whether the delta was sent in the current term.
 
-    A new term may have lost the entry that made the delta void.
+    A delta from an earlier term may have been invalidated by an entry that the new term has lost.
     """
     return delta_id.term_id == state.term.id
 
@@ -138,5 +140,5 @@ def is_for_this_term(state: RunState, delta_id: DeltaId) -> bool:
 def is_open(
     state: RunState, fragment: FragmentId, delta_id: DeltaId, newest: log.MergedDelta | None
 ) -> bool:
-    """Returns whether the log has neither merged the delta nor made it void."""
+    """Returns whether the log has neither merged nor invalidated the delta."""
     return log.fate(delta_id, state.fragment_states[fragment], newest) is log.Fate.OPEN

@@ -1,4 +1,4 @@
-"""The version of the protocol. A host and its peers have to speak the same one."""
+"""The protocol version. A host and its peers must use the same version."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ def test_the_service_takes_reports_from_the_host_only() -> None:
 @pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("is_trusted", "value", "reason"),
-    [(False, 1e-6, "only trusted peers"), (True, 1e3, "as long as its limit")],
+    [(False, 1e-6, "only trusted peers"), (True, 1e3, "times the limit")],
 )
 def test_the_host_refuses_a_forged_update(is_trusted: bool, value: float, reason: str) -> None:
     """Even a trusted reducer cannot pass the limit: the host measures the update itself."""

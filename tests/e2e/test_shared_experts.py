@@ -113,7 +113,7 @@ def test_peers_train_their_own_experts_and_one_can_be_taken_out(tmp_path: Path) 
         cluster.run("pull", invite, tmp_path / "all")
         cluster.run("pull", invite, tmp_path / "merged", "--merge")
         removal = decentra("pull", invite, str(tmp_path / "without"), "--without", "anna")
-        assert "no exact unlearning" in removal.out
+        assert "not exact unlearning" in removal.out
         decentra("pull", invite, str(tmp_path / "unknown"), "--without", "bob").refused(2, "anna")
         host.interrupt()
         cluster.assert_nothing_left()

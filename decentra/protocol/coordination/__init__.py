@@ -1,1 +1,1 @@
-"""The decisions of the averaging service. Begin with `coordinator`."""
+"""The decision logic of the averaging service. Start with `coordinator`."""

@@ -27,17 +27,17 @@ from decentra.protocol.run_state import RunState
 
 @dataclass(frozen=True, slots=True)
 class Applicant:
-    """A peer that asks to be admitted.
+    """A peer that requests admission to the run.
 
     Attributes:
-        peer: Its id.
-        role: The role that it asks for.
-        process: Differs each time the peer starts.
-        name: The name on its invite, or else the one that it asks for.
-        rights: What its invite allows.
-        max_uses: How many peers that invite admits; None if the peer was admitted before.
-        is_replacement: Its invite gives it the place of the member that has this name.
-        is_named: The name is that on its invite.
+        peer: The peer's id.
+        role: The requested role.
+        process: The id of the peer's process, which changes each time the peer starts.
+        name: The name on the peer's invite, or the requested name if the invite has none.
+        rights: The permissions that the invite grants.
+        max_uses: The number of peers that the invite admits; None if the peer was already admitted.
+        is_replacement: Whether the invite lets the peer replace the member with this name.
+        is_named: Whether `name` comes from the invite.
     """
 
     peer: PeerId
@@ -54,8 +54,9 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
     """Decides whether a peer may join.
 
     Returns:
-        The entry that admits a newcomer. If its name is taken, it gets one with a number. None
-        for an observer, of which no record is kept, and for a member without a new invite.
+        The log entry that admits the peer. If the requested name is taken, a number is appended.
+        None for an observer, because observers are not recorded, and for an existing member without
+        a new invite.
 
     Raises:
         Refused: The peer may not join.
@@ -64,7 +65,8 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
     member = state.members.get(applicant.peer)
     is_observer = applicant.role is Role.OBSERVER
 
-    # A member needs no valid invite. It stays in until it is revoked, or its own invite.
+    # An existing member does not need a valid invite. It remains a member until it or its own
+    # invite is revoked.
     rights = applicant.rights if member is None else member.rights
     _check_not_revoked(state, applicant.peer, rights)
     if state.is_over and not is_observer:
@@ -94,7 +96,10 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
 def _use_another_invite(
     state: RunState, member: log.Member, applicant: Applicant
 ) -> log.Admitted | None:
-    """An invite that a member shows is used up, so that it is revoked with that member."""
+    """Returns the entry that records a member's use of a new invite, or None if there is none.
+
+    The use is recorded so that the invite is revoked together with the member.
+    """
     if applicant.max_uses is None or member.has_used(applicant.rights.invite):
         return None
     if applicant.is_named and state.member_named(applicant.name) != member:
@@ -105,7 +110,7 @@ def _use_another_invite(
     try:
         _check_invite_has_room(state, applicant)
     except Refused:
-        return None  # it admits no further peer, and a member needs none
+        return None  # the invite is closed or used up, but a member does not need one
     return log.Admitted(member.peer, member.role, member.name, applicant.rights)
 
 
@@ -113,8 +118,8 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
     """Checks that a peer may open a stream with this hello.
 
     Raises:
-        Refused: It may not.
-        HostBusy: Others have all places, so it has to wait.
+        Refused: The peer may not connect.
+        HostBusy: All peer slots are taken, so the peer has to wait.
     """
     state = membership.state
     member = state.members.get(hello.peer)
@@ -133,11 +138,11 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
         _check_share(state, member, hello)
     others = membership.occupants(now, with_expected=False) - {hello.peer}
     if len(others) >= state.manifest.admission.max_peers and hello.peer != state.host:
-        raise HostBusy(f"{_describe_full(state)}; this peer gets in when another one leaves")
+        raise HostBusy(f"{_describe_full(state)}; this peer is admitted when another one leaves")
 
 
 def _check_share(state: RunState, member: log.Member, hello: Hello) -> None:
-    """Raises `Refused` for a trainer that would train nothing, or be one owner too many."""
+    """Raises `Refused` if a trainer would train nothing, or would exceed the limit on owners."""
     num_wanted = hello.num_experts if hello.experts is None else len(hello.experts)
     if num_wanted is not None and num_wanted <= 0:
         if log.has_dense_module(state.fragment_states):
@@ -150,7 +155,7 @@ def _check_share(state: RunState, member: log.Member, hello: Hello) -> None:
     if not member.experts and len(state.shares()) >= max_owners:
         raise Refused(
             f"the run is full: {max_owners} peers own experts (admission.max_peers),"
-            " and a share stays with its owner after it has left"
+            " and experts stay assigned to a peer after it has left"
         )
 
 
@@ -177,7 +182,10 @@ def _check_invite_has_room(state: RunState, applicant: Applicant) -> None:
 
 
 def _check_is_new_person(membership: Membership, applicant: Applicant) -> None:
-    """Someone who has lost a key would come as a second peer, and a sync run awaits the first."""
+    """Raises `Refused` if the applicant appears to be an existing member that has lost its key.
+
+    That member would join as a second peer, while a synchronous run keeps waiting for the first.
+    """
     state = membership.state
     holder = state.member_named(applicant.name)
     if holder is None or holder.peer == state.host:
@@ -195,7 +203,7 @@ def _advise_to_replace(name: str) -> str:
     command = shlex.join(["decentra", "invite", "RUN_DIR", "--replace", name])
     return (
         f"If you are {name} and have lost your state directory, ask the organiser for an invite "
-        f"that gives you your place back: {command}"
+        f"that restores your membership: {command}"
     )
 
 
@@ -214,7 +222,7 @@ def _check_role(member: log.Member, role: Role) -> None:
 def _check_single_process(
     membership: Membership, member: log.Member, process: str, now: float
 ) -> None:
-    """Raises `DuplicateProcess` while another process with the same identity sends messages."""
+    """Raises `DuplicateProcess` if another process with the same identity is still active."""
     if not membership.has_stream(member.peer):
         return
     record = membership.peers[member.peer]
@@ -222,13 +230,13 @@ def _check_single_process(
     if record.is_live and record.process != process and now - record.last_seen_at < timeout_s:
         raise DuplicateProcess(
             f"identity {short(record.peer)} is in use by a running process ({record.name}); "
-            "every machine needs a state directory of its own (a copied key file shows like "
-            f"this). If the old process was killed, this clears by itself in {timeout_s:g} s"
+            "every machine needs a state directory of its own (was the key file copied?). "
+            f"If the old process was killed, try again in {timeout_s:g} s"
         )
 
 
 def _free_name(state: RunState, applicant: Applicant) -> str:
-    """Returns the name that a newcomer keeps for good. Raises `Refused` if none is free."""
+    """Returns an unused, permanent name for a new peer. Raises `Refused` if there is none."""
     invited = {names.skeleton(name): name for name in state.participants}
     wanted = invited.get(names.skeleton(applicant.name), applicant.name)
     for name in names.candidates(wanted, applicant.peer):
@@ -236,4 +244,4 @@ def _free_name(state: RunState, applicant: Applicant) -> str:
         is_reserved = holder and holder.invite != applicant.rights.invite and not applicant.is_named
         if state.member_named(name) is None and not is_reserved:
             return name
-    raise Refused(f"other peers have the name {applicant.name!r}; choose another one with --name")
+    raise Refused(f"the name {applicant.name!r} is taken; choose another one with --name")

@@ -1,7 +1,10 @@
-"""Decides who takes part in rounds, and says whom a run waits for. No I/O, no randomness.
+"""Decides which trainers take part in rounds, and reports which of them the run is waiting for.
 
-Any run waits at its start for `stop.peers` trainers. With a budget of rounds or tokens nobody waits
-after that. In a sync run, each round waits for all on the `roster`.
+Every run waits for `stop.peers` trainers before it starts. After that, an asynchronous run (one
+with a budget of rounds or tokens) does not wait for specific trainers. In a synchronous run, each
+round waits for every participant on the `roster`.
+
+No I/O, no randomness.
 """
 
 from __future__ import annotations
@@ -19,22 +22,22 @@ from decentra.protocol.messages import ClockView, DataSize, Role
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
 
-DEFAULT_PEERS = 2  # a sync run awaits this many if its host has invited no names
+DEFAULT_PEERS = 2  # a synchronous run waits for this many if no peers were invited by name
 NUM_TIMED_GAINS = 64
 
 
 @dataclass
 class Clock:
-    """Returns the entries that change the roster, and estimates the time left.
+    """Creates the log entries that change the roster, and estimates the remaining time.
 
-    Every `now` is in seconds of one monotonic clock.
+    All `now` arguments are in seconds on the same monotonic clock.
     """
 
     membership: Membership
     _round: int | None = None
-    _opened_at: float | None = None  # the first round opens with its first trainer
+    _opened_at: float | None = None  # the first round opens when the first trainer connects
     _majority_since: float = math.inf
-    # Recent values of the progress, each with the time at which it was reached.
+    # Recent progress values, each with the time at which it was reached.
     _history: deque[tuple[float, float]] = field(
         default_factory=lambda: deque(maxlen=NUM_TIMED_GAINS)
     )
@@ -44,7 +47,7 @@ class Clock:
         return self.membership.state
 
     def enrol(self, peer: PeerId, data_size: DataSize | None) -> log.Participant | None:
-        """Returns the entry with which a trainer joins the open round, or is back in it."""
+        """Returns the entry with which a trainer joins or rejoins the open round, if needed."""
         record = self.membership.peers[peer]
         may_enrol = record.may_enrol and record.role is Role.TRAINER
         if data_size is None or self.state.open_round is None or not may_enrol:
@@ -54,11 +57,15 @@ class Clock:
         return None if after == before else after
 
     def due_start(self) -> log.Started | None:
-        """Returns the entry that lets rounds begin, once enough trainers have come."""
+        """Returns the entry that starts the rounds, once enough trainers have joined."""
         return None if self.state.may_merge or self._num_missing() else log.Started()
 
     def due_excuse(self, now: float) -> log.Participant | None:
-        """Excuses a participant that has been away for `stop.patience_s` while most were here."""
+        """Returns an entry that excuses an absent participant, if the run has waited long enough.
+
+        A participant is excused after it has been absent for `stop.patience_s` while a majority of
+        the participants was connected.
+        """
         state = self.state
         patience_s = state.manifest.stop.patience_s
         if patience_s is None:
@@ -76,7 +83,7 @@ class Clock:
         return None
 
     def observe(self, now: float) -> ClockView:
-        """Notes the run's state after a batch of events, and returns what peers get of it."""
+        """Records the run's state after a batch of events, and returns the view sent to peers."""
         if self._round != self.state.open_round or self._opened_at is None:
             self._round = self.state.open_round
             has_begun = self.state.num_rounds or self.membership.present_trainers()
@@ -98,10 +105,10 @@ class Clock:
         """Returns the awaited participants that are not connected."""
         return [participant.name for participant in filter(self._absence_of, self._awaited())]
 
-    # ------------------------------------------------------------ who is awaited
+    # ------------------------------------------------------------ awaited participants
 
     def _num_missing(self) -> int:
-        """Returns how many trainers without a known name the run still waits for."""
+        """Returns the number of additional, unnamed trainers that the run needs before starting."""
         state = self.state
         if state.may_merge or state.is_stopping:
             return 0
@@ -127,7 +134,7 @@ class Clock:
         return None if member is None else self.membership.peers.get(member.peer)
 
     def _absence_of(self, participant: log.Participant) -> str:
-        """Returns why a participant does not train now, or "" if it does."""
+        """Returns the reason why a participant is absent, or "" if it is training."""
         if participant.data_size is None:
             return "not joined yet"
         record = self._record_of(participant)
@@ -152,7 +159,7 @@ class Clock:
             return f"round 1 waits for its expected peers: {', '.join(parts)}{since}"
         return f"round {self.state.open_round} waits for {', '.join(parts)}{since}"
 
-    # ------------------------------------------------------------ the time left
+    # ------------------------------------------------------------ remaining time
 
     def _time_progress(self, now: float) -> None:
         progress = self.state.progress
@@ -165,7 +172,7 @@ class Clock:
         gains = []
         for (earlier, earlier_at), (later, later_at) in pairwise(self._history):
             gains.append((later_at - earlier_at, later - earlier))
-        usual = sorted(gains)[:-1]  # the longest may have waited for a peer that was away
+        usual = sorted(gains)[:-1]  # the longest interval may include a wait for an absent peer
         if not usual or self.state.is_stopping:
             return None
         elapsed_s = sum(duration_s for duration_s, _ in usual)

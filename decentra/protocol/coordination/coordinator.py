@@ -1,24 +1,28 @@
-"""The decisions of the averaging service, as a state machine. No I/O, clock, randomness or keys.
+"""The state machine that makes the averaging service's decisions.
 
-The service feeds it a batch of events (`admit`, `handle`, `command`, `tick`), calls `commit`, and
-carries out the effects that these calls return. Only a peer that may not join or connect gets an
-exception.
+The service passes in a batch of events (`admit`, `handle`, `command`, `tick`), calls `commit`, and
+executes the effects that these calls return. The calls raise an exception only if a peer may not
+join or connect.
 
-The coordinator itself only routes. Its parts decide, and return the entries that they want written:
+The coordinator only dispatches events. Its components make the decisions and return the log entries
+to write:
 
-| part | decides |
+| component | responsibility |
 |---|---|
-| `RunState` | nothing: it is what follows from the log |
-| `admission`, `Membership`, `ExpertPlacer` | who may join, who is present, who trains what |
-| `ShardAssigner` | who reads which shard of a public dataset |
-| `Scheduler` | who reduces each fragment, and whose turn it is |
-| `validation` | which updates count |
-| `Recovery` | when lost weights are given up |
-| `Clock` | when rounds begin, and whose slices they take |
-| `Ending` | when the run stops and ends |
-| `results` | which scores count, and which round is the result |
+| `RunState` | holds the state derived from the log, and makes no decisions |
+| `admission`, `Membership`, `ExpertPlacer` | admission, liveness and expert assignment |
+| `ShardAssigner` | assigns the shards of a public dataset to trainers |
+| `Scheduler` | assigns each fragment's reducer, and schedules the trainers' turns |
+| `validation` | decides which updates may be committed |
+| `Recovery` | rolls the run back if the latest weights are lost |
+| `Clock` | decides when rounds start, and which trainers take part |
+| `Ending` | decides when the run stops and ends |
+| `results` | records validation losses, and selects the round that is the final result |
 
-Each fragment moves as soon as the host has stored an update. In a sync run, all move together.
+In an asynchronous run, a fragment's update is committed as soon as the host has stored it. In a
+synchronous run, the updates of all fragments are committed together.
+
+No I/O, clock, randomness or keys.
 """
 
 from __future__ import annotations
@@ -60,12 +64,13 @@ from decentra.protocol.shards import ShardReport
 
 @dataclass(frozen=True)
 class RosterOrder:
-    """Changes whom the rounds wait for.
+    """An admin command that changes which participants the rounds wait for.
 
     Attributes:
-        invited: Names to await from now on, each with the id of its invite.
-        excused: Participants to go on without.
-        excuses_absent: Also go on without all that are awaited and not connected.
+        invited: The names to wait for from now on, each with the id of its invite.
+        excused: The participants to stop waiting for.
+        excuses_absent: Whether to excuse all awaited participants that are not connected, instead
+            of those in `excused`.
     """
 
     invited: tuple[tuple[str, str], ...] = ()
@@ -88,13 +93,14 @@ Order = (
 
 
 class Coordinator:
-    """The state machine of one term. Call `load` if the run has a log, and then `begin_term`.
+    """The state machine for one term, the period in which one host process writes the log.
 
-    Every `now` is in seconds of one monotonic clock.
+    Call `load` if the run already has a log, and then call `begin_term`. All `now` arguments are in
+    seconds on the same monotonic clock.
 
     Args:
-        manifest: The run's rules.
-        now: The time.
+        manifest: The run's configuration.
+        now: The current time.
     """
 
     def __init__(self, manifest: Manifest, now: float) -> None:
@@ -108,12 +114,12 @@ class Coordinator:
         self.clock = Clock(self.membership)
         self.views = ViewFeed(self.membership)
         self.clipping = ClippingHistory()
-        self._reports: dict[FragmentId, UpdateReport] = {}  # that are not committed yet
-        self._committed_at = now  # or when the service started
+        self._reports: dict[FragmentId, UpdateReport] = {}  # not committed yet
+        self._committed_at = now  # the service's start time until the first commit
         self._round_timer = RoundTimer(now)
 
     def load(self, state: RunState) -> None:
-        """Copies the state that an earlier term has led to. No revocation is forgotten."""
+        """Loads the state from an earlier term, keeping all revocations that are already known."""
         revoked = self.state.revoked
         self.state.apply(state.number, state.snapshot())
         self.state.revoked |= revoked
@@ -130,10 +136,10 @@ class Coordinator:
         """Writes the snapshot with which a term begins.
 
         Args:
-            term: Is higher than all that the host has seen.
+            term: The new term, which must be higher than every term that the host has seen.
             certificate: See `log.Snapshot`.
-            host: The storage peer beside the service.
-            now: The time.
+            host: The storage peer that runs alongside the service.
+            now: The current time.
             first_missing_round: See `log.Snapshot`.
         """
         members = dict(self.state.members)
@@ -160,7 +166,7 @@ class Coordinator:
     # ------------------------------------------------------------ events
 
     def admit(self, applicant: Applicant, now: float) -> list[Effect]:
-        """Lets a peer into the run. Doing so again with the same invite changes nothing.
+        """Admits a peer to the run. Repeating the call with the same invite has no effect.
 
         Raises:
             Refused: The peer may not join.
@@ -172,7 +178,7 @@ class Coordinator:
         return effects + self._write(entry, now)
 
     def handle(self, peer: PeerId, message: PeerMessage, now: float) -> list[Effect]:
-        """Handles a peer's message. New plans and commits follow from it in `commit`.
+        """Handles a peer's message. Any resulting plans and commits are created in `commit`.
 
         Raises:
             Refused: The message is a hello, and the peer may not connect.
@@ -180,11 +186,11 @@ class Coordinator:
         if isinstance(message, Hello):
             return self._on_hello(message, now)
         if peer in self.state.revoked:
-            rejection = Rejected("revoked", "the organiser took this peer's admission back")
+            rejection = Rejected("revoked", "the organiser revoked this peer's admission")
             return [Send(peer, rejection)]
         if isinstance(message, Goodbye):
             return self._on_goodbye(peer, message, now)
-        if not self.membership.has_stream(peer):  # the message was under way when the peer left
+        if not self.membership.has_stream(peer):  # the message was in flight when the peer left
             return []
 
         self.membership.renew_lease(peer, now)
@@ -198,12 +204,12 @@ class Coordinator:
         return []
 
     def detach(self, peer: PeerId, process: str, now: float) -> list[Effect]:
-        """Handles the end of the stream of one process of a peer."""
+        """Handles the end of a peer process's stream."""
         self.membership.on_stream_end(peer, process, now)
         return []
 
     def command(self, order: Order, now: float) -> list[Effect]:
-        """Carries out an order of the organiser, unless it would change nothing."""
+        """Executes an admin command from the organiser, unless it would have no effect."""
         state = self.state
         match order:
             case log.Stopping() if not state.is_stopping:
@@ -243,7 +249,7 @@ class Coordinator:
         return effects
 
     def commit(self, now: float) -> list[Effect]:
-        """Ends a batch of events: renews the plan, and writes the updates that count together."""
+        """Finishes a batch of events: updates the plan, and commits valid updates as one entry."""
         self.scheduler.replan()
         effects = self._write(self.clock.due_start(), now)
         effects += self._commit_updates(now)
@@ -266,7 +272,8 @@ class Coordinator:
         before = self.peers[peer]
         self.membership.on_heartbeat(peer, heartbeat)
         is_enrolling = before.may_enrol and not self.peers[peer].may_enrol
-        # A stored slice may be merged in a later term, which has never heard of its trainer.
+        # Log the prompt formats now. A stored delta may be merged in a later term, in which its
+        # trainer has never connected.
         newly_delivered = set(self.peers[peer].delivered) - set(before.delivered)
         effects = self._write(enrolment, now) + self._declare_formats(newly_delivered, now)
         scores = results.new_scores(
@@ -292,7 +299,7 @@ class Coordinator:
         return self._write_all(self.placer.rebalance(now, abandoned), now)
 
     def _stop_waiting(self, order: log.Stopping, now: float) -> list[Effect]:
-        """Ends the wait that `waits_for` names: for the trainers, or else for the host."""
+        """Ends the wait of a stopping run: for the trainers if any are awaited, or for the host."""
         if self.ending.awaited(now) and not self.recovery.lost_since:
             self.ending.stop_waiting()
             return []
@@ -300,7 +307,10 @@ class Coordinator:
         return effects + self.command(log.Ended(order.reason), now)
 
     def _roll_back(self, order: log.Rollback, now: float) -> list[Effect]:
-        """Also ends all excuses, or else the same peers would miss the same rounds again."""
+        """Rolls the run back, and reinstates all excused participants.
+
+        If they stayed excused, the same peers would miss the same rounds again.
+        """
         rollback = self.recovery.effective(order)
         if rollback is None:
             return []
@@ -323,12 +333,12 @@ class Coordinator:
         return self._write_all(entries, now)
 
     def _absent_names(self, now: float) -> list[str]:
-        """Returns the absent participants that the open round waits for, or the end."""
+        """Returns the absent participants that the open round or the run's end is waiting for."""
         owing = [trainer.name for trainer in self.ending.awaited(now) if not trainer.is_live]
         return self.clock.absent_names() + owing
 
     def _revoke(self, order: log.Revocation, now: float) -> list[Effect]:
-        """Revokes a peer with its personal invites, or an invite with all that came with it."""
+        """Revokes a peer and its personal invites, or an invite and all peers that used it."""
         subjects = [order.subject]
         for member in self.state.members.values():
             if member.peer == order.subject or member.has_used(order.subject):
@@ -338,7 +348,7 @@ class Coordinator:
         for subject in subjects:
             if subject not in self.state.revoked:
                 effects += self._write(log.Revocation(subject, order.reason), now)
-        # Peers follow no snapshot that lacks one of their revocations.
+        # Write a new snapshot, because peers reject snapshots that omit a known revocation.
         return effects + self.take_snapshot(now)
 
     # ------------------------------------------------------------ the log
@@ -367,7 +377,7 @@ class Coordinator:
         return effects
 
     def _slices_in(self, reports: Iterable[UpdateReport]) -> list[PeerId]:
-        """Returns the peers that have their whole slices in these updates."""
+        """Returns the peers that contributed to every fragment they train in these updates."""
         fragments = defaultdict(set)
         for report in reports:
             for delta in report.included:
@@ -377,7 +387,10 @@ class Coordinator:
         ]
 
     def _declare_formats(self, peers: Set[PeerId], now: float) -> list[Effect]:
-        """Logs the new formats of peers with new deltas. Heartbeats alone cannot grow the log."""
+        """Logs the prompt format of each of these peers if it has changed.
+
+        Callers pass only peers with new deltas, so that heartbeats alone cannot grow the log.
+        """
         effects = []
         for trainer in filter(None, map(self.peers.get, sorted(peers))):
             reported = trainer.counters.stats.prompt_format
@@ -398,7 +411,7 @@ class Coordinator:
         return [effect for entry in entries for effect in self._write(entry, now)]
 
     def _write(self, entry: log.Entry | None, now: float) -> list[Effect]:
-        """Applies a new entry, if there is one."""
+        """Applies a new entry and returns the effect that writes it. Does nothing for None."""
         if entry is None:
             return []
         self.state.apply(self.state.number + 1, entry)
@@ -420,12 +433,12 @@ class Coordinator:
         return self.scheduler.plan
 
     def admitted_trainers(self) -> list[PeerRecord]:
-        """Returns the trainers that are present or left recently, without the revoked ones."""
+        """Returns the trainers that are present or left recently, excluding revoked trainers."""
         trainers = [record for record in self.peers.values() if record.role is Role.TRAINER]
         return [trainer for trainer in trainers if trainer.peer not in self.state.revoked]
 
     def waits_for(self, now: float) -> str:
-        """Returns a sentence for people that says what the run is doing, or what it waits for."""
+        """Returns a human-readable description of what the run is doing or waiting for."""
         round_age_s = max(0.0, now - self._committed_at)
         return describe_wait(self.recovery, self.views.clock, round_age_s)
 

@@ -1,4 +1,7 @@
-"""Describes the run for people. No decision depends on it. No I/O, no clock, no randomness."""
+"""Produces status information about a run for display to users.
+
+No protocol decision depends on this module. No I/O, no clock, no randomness.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +19,18 @@ from decentra.protocol.coordination.recovery import Recovery
 from decentra.protocol.messages import ClockView
 from decentra.protocol.names import MAX_LISTED_PEERS, list_peers
 
-NUM_RECENT_DELTAS = 32  # `ClippingHistory` keeps this number for each trainer
+NUM_RECENT_DELTAS = 32  # the number of deltas per trainer in `ClippingHistory`
 NUM_TIMED_ROUNDS = 8
-STALL_FACTOR = 10  # A round that exceeds all recent ones by this factor counts as stalled.
+STALL_FACTOR = 10  # A round is stalled if it takes this many times longer than all recent rounds.
 LOST_WEIGHTS = (
-    "the host lacks the newest weights, and waits until a peer has given them; "
-    "'decentra host --take-over' goes on from any peer's folder"
+    "the host lacks the newest weights and is waiting to download them from a peer; "
+    "'decentra host --take-over' can continue the run from any peer's folder"
 )
 
 
 @dataclass
 class ClippingHistory:
-    """Remembers which of each trainer's recent deltas were clipped."""
+    """Tracks which of each trainer's recent deltas were clipped."""
 
     _were_clipped: dict[PeerId, deque[bool]] = field(default_factory=dict)
 
@@ -38,12 +41,12 @@ class ClippingHistory:
             recent.append(sender.is_clipped)
 
     def keep_only(self, peers: Collection[PeerId]) -> None:
-        """Forgets all other peers."""
+        """Removes the history of all peers except the given ones."""
         for peer in self._were_clipped.keys() - peers:
             del self._were_clipped[peer]
 
     def fractions(self) -> tuple[tuple[PeerId, float], ...]:
-        """Returns the peers with clipped deltas, and the fraction of their deltas that were."""
+        """Returns the peers with clipped deltas, each with the clipped fraction of its deltas."""
         fractions = []
         for peer, recent in sorted(self._were_clipped.items()):
             if any(recent):
@@ -56,7 +59,8 @@ class RoundTimer:
     """Measures the duration of recent rounds, to detect a stalled run.
 
     Attributes:
-        round_began_at: When the last round was completed, or else when the service started.
+        round_began_at: The time at which the last round completed, or at which the service started
+            if no round has completed since.
     """
 
     round_began_at: float
@@ -68,7 +72,7 @@ class RoundTimer:
         self.round_began_at = now
 
     def is_stalled(self, recovery: Recovery, clock: ClockView, now: float) -> bool:
-        """Returns whether a run that has begun is blocked, or is far slower than it used to be."""
+        """Returns whether a started run is blocked, or is far slower than in recent rounds."""
         state = recovery.membership.state
         age_s = now - self.round_began_at
         if state.is_over or not state.num_commits or age_s < NOTABLE_WAIT_S:
@@ -79,7 +83,7 @@ class RoundTimer:
 
 
 def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> str:
-    """Returns a sentence that says what the run is doing, or what it waits for."""
+    """Returns a human-readable description of what the run is doing or waiting for."""
     membership = recovery.membership
     state = membership.state
     trainers = membership.present_trainers()
@@ -90,41 +94,41 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
     if state.is_stopping:
         return _describe_ending(recovery, clock)
     if not membership.present():
-        return "no peer is here"
+        return "no peer is connected"
     if recovery.lost_since:
         return LOST_WEIGHTS
     if _is_disk_full(membership):
-        return "the host's disk is full; rounds go on when it has room"
+        return "the host's disk is full; rounds resume when there is free space"
     if state.progress == 1:
-        return "the run has used its budget; waits for the host to get the last weights"
+        return "the run has used its budget; waiting for the host to get the last weights"
     if clock.waits_for:
         return clock.waits_for + (_advise_to_excuse(membership, clock) if clock.is_notable else "")
     if state.open_round is not None and roster.expected(state):
-        return f"round {state.open_round} has all its slices, and the host merges them"
+        return f"round {state.open_round} has received all deltas, and the host is merging them"
     if state.open_round is not None:
         return (
-            f"round {state.open_round} has no peers, because all are excused or revoked. It goes "
-            "on when an excused peer starts 'decentra join' again, or a new one joins"
+            f"round {state.open_round} has no peers, because all are excused or revoked. It "
+            "resumes when an excused peer runs 'decentra join' again, or a new peer joins"
         )
     if not trainers:
         return "no peer trains"
     if not any(trainer.has_weights for trainer in trainers):
-        return f"waits for {list_peers(trainer.peer for trainer in trainers)} to get the weights"
+        return f"waiting for {list_peers(trainer.peer for trainer in trainers)} to get the weights"
     if unfinished and not membership.active_trainers():
         return "no peer trains"
     if not unfinished:
-        return "all peers have done their steps"
+        return "all peers have finished their steps"
     age = f"; the newest round was {round_age_s:.0f} s ago" if state.num_commits else ""
-    if len(unfinished) < len(trainers):  # a peer that is done stays only to wait for the others
+    if len(unfinished) < len(trainers):  # a finished peer stays only to wait for the others
         return (
-            f"peers train{age}; those that are done wait for {list_peers(unfinished)}; "
+            f"peers train{age}; the finished peers are waiting for {list_peers(unfinished)}; "
             "to end the run earlier: decentra stop RUN_DIR"
         )
     return f"peers train{age}"
 
 
 def _describe_ending(recovery: Recovery, clock: ClockView) -> str:
-    """Returns what a run that is stopping waits for, and the order that ends the wait."""
+    """Describes what a stopping run is waiting for, with the command that ends the wait."""
     if recovery.lost_since:
         return f"{LOST_WEIGHTS}; to end the run without them: decentra stop RUN_DIR"
     cause = "the host's disk is full; " if _is_disk_full(recovery.membership) else ""
@@ -138,8 +142,8 @@ def _is_disk_full(membership: Membership) -> bool:
 
 
 def _advise_to_excuse(membership: Membership, clock: ClockView) -> str:
-    """Returns the order that ends a wait, unless it would leave the round without peers."""
-    # Without names, the order excuses all that are absent.
+    """Returns advice to run `excuse`, or "" if that would leave the round without peers."""
+    # Without names, the command excuses all absent participants.
     names = () if clock.is_held_up else clock.awaited
     remaining = {trainer.name for trainer in membership.present_trainers()}
     if membership.state.manifest.is_sync:
@@ -148,4 +152,4 @@ def _advise_to_excuse(membership: Membership, clock: ClockView) -> str:
     if not remaining or len(names) > MAX_LISTED_PEERS:
         return ""
     command = shlex.join(["decentra", "excuse", "RUN_DIR", *names])
-    return f"; to go on without their rows: {command}"
+    return f"; to continue without their rows: {command}"

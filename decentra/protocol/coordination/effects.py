@@ -1,4 +1,4 @@
-"""The effects that the coordinator returns and the averaging service carries out."""
+"""The side effects that the coordinator returns and the averaging service executes."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from decentra.protocol.shards import ShardGrant
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Append an entry to the log, before any peer learns of it."""
+    """Instructs the service to append an entry to the log before sending it to any peer."""
 
     entry: log.Entry
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send a message to one peer."""
+    """Instructs the service to send a message to one peer."""
 
     peer: PeerId
     message: Rejected | ShardGrant

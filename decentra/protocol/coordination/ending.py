@@ -1,13 +1,14 @@
-"""When a run stops, and when it is over. No I/O, no clock, no randomness.
+"""Decides when a run stops training and when it ends. No I/O, no clock, no randomness.
 
-A run ends in two steps. After `log.Stopping`, trainers make no more steps and offer their last
-deltas, or in a sync run their last scores. After `log.Ended`, peers leave. Only `log.Resumed` and
-`log.Staged` let them in again.
+A run ends in two steps. After `log.Stopping`, trainers stop training and send their final deltas,
+or in a synchronous run their final validation losses. After `log.Ended`, peers leave. They can
+rejoin only after `log.Resumed` or `log.Staged`.
 
-Between the two, work has no deadline. A sync run waits for the scores of all that are connected.
-An async run waits for the faster half of its trainers, and then passes the slow ones. In both, a
-further `stop` of the organiser ends the wait. The run also waits until its host has the last
-weights, and a `stop` during that wait ends the run at once.
+There is no fixed timeout between the two entries. A synchronous run waits for the validation losses
+of all connected trainers. An asynchronous run waits for the faster half of its trainers, and then
+gives the others a grace period. In both modes, the organiser can end the wait with another `stop`
+command. The run also waits until the host has the final weights. A `stop` command during that wait
+ends the run immediately.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ from decentra.protocol.messages import ClockView
 from decentra.protocol.names import MAX_LISTED_PEERS
 
 BUDGET_USED = "the run has reached the end of its budget"
-GRACE_S = timing.EXPIRY_S / 2  # for a trainer that is silent, or slower than the others
+GRACE_S = timing.EXPIRY_S / 2  # grace period for an unresponsive or slow trainer
 NOTABLE_WAIT_S = 60.0
 
 
 def describe_over(reason: str) -> str:
-    """Returns the message for a peer that wants to join a run that has ended for this reason."""
+    """Returns the error message for a peer that tries to join a run that has ended."""
     return (
         f"the run is over ({reason}); 'decentra pull' gets its result, "
         "and its organiser can continue it with 'decentra resume' or 'decentra stage'"
@@ -36,13 +37,13 @@ def describe_over(reason: str) -> str:
 
 @dataclass
 class _LastWait:
-    """The wait between the two last entries.
+    """The state of the wait between `log.Stopping` and `log.Ended`.
 
     Attributes:
-        began_at: When the run began to stop, or else this term.
-        num_trainers: The most trainers that have been present since.
-        half_done_at: When half of these had nothing more to send.
-        is_cut_short: The organiser has ended it.
+        began_at: The time at which the run began to stop, or at which this term began if later.
+        num_trainers: The maximum number of trainers that have been present since then.
+        half_done_at: The time at which half of these trainers had nothing more to send.
+        is_cut_short: Whether the organiser has ended the wait.
     """
 
     began_at: float
@@ -53,7 +54,7 @@ class _LastWait:
 
 @dataclass
 class Ending:
-    """Decides when the two last entries are due.
+    """Decides when to write the `log.Stopping` and `log.Ended` entries.
 
     Attributes:
         membership: The peers.
@@ -64,7 +65,10 @@ class Ending:
     _restarted_at: float = -math.inf
 
     def on_new_term(self, now: float) -> None:
-        """A host that restarts after the last round cannot know who was about to score it."""
+        """Restarts the trainers' grace period if the host restarts after the last round.
+
+        A restarted host does not know which trainers were about to report a validation loss.
+        """
         if self.membership.state.progress == 1:
             self._restarted_at = now
 
@@ -73,13 +77,14 @@ class Ending:
         state = self.membership.state
         if state.is_stopping:
             return None
-        # Slices whose weights the host cannot get are rolled back, and trained again.
+        # A synchronous run keeps going until the host has the final weights. If the host cannot get
+        # them, the affected rounds are rolled back and trained again.
         if state.progress == 1 and not (state.manifest.is_sync and self._must_wait_for_host()):
             return log.Stopping(BUDGET_USED)
         return None
 
     def on_entry(self, now: float) -> None:
-        """Begins or forgets the wait, after an entry that the state has applied."""
+        """Starts or clears the wait. Call it after an entry has been applied to the state."""
         state = self.membership.state
         if not state.is_stopping or state.is_over:
             self._wait = None
@@ -87,12 +92,12 @@ class Ending:
             self._wait = _LastWait(now)
 
     def stop_waiting(self) -> None:
-        """Lets a run that is stopping end without what its trainers have yet to send."""
+        """Lets a stopping run end without waiting for the trainers' remaining messages."""
         if self._wait is not None:
             self._wait.is_cut_short = True
 
     def due_end(self, now: float) -> log.Ended | None:
-        """Returns the last entry, once no trainer is awaited and the host has the last weights."""
+        """Returns `log.Ended` once no trainer is awaited and the host has the final weights."""
         state = self.membership.state
         wait = self._wait
         if wait is None or state.stop_reason is None:
@@ -107,7 +112,7 @@ class Ending:
         return log.Ended(state.stop_reason, results.result_of(state))
 
     def awaited(self, now: float) -> list[PeerRecord]:
-        """Returns the trainers that the end waits for."""
+        """Returns the trainers that the run is waiting for before it ends."""
         state = self.membership.state
         wait = self._wait
         if wait is None or wait.is_cut_short:
@@ -123,7 +128,7 @@ class Ending:
         return [trainer for trainer in trainers if self._has_deltas_left(trainer.peer)]
 
     def add_to_view(self, clock: ClockView, now: float) -> ClockView:
-        """Returns the run's progress with a sentence that says whom the end waits for."""
+        """Returns `clock` with a description of what a stopping run is waiting for."""
         if self._wait is None:
             return clock
         awaited = self.awaited(now)
@@ -148,7 +153,11 @@ class Ending:
         return [record for record in records if record.name in owing and not record.is_done]
 
     def _may_score(self, trainer: PeerRecord, now: float) -> bool:
-        """An absent trainer gets time to come back, unless the organiser has stopped the run."""
+        """Returns whether a trainer may still report its final validation loss.
+
+        An absent trainer gets a grace period to reconnect, unless it left deliberately or the
+        organiser stopped the run.
+        """
         if trainer.is_live:
             return True
         if trainer.has_left or self.membership.state.stop_reason != BUDGET_USED:

@@ -1,6 +1,7 @@
-"""When a trainer gets experts, and when experts change hands. No I/O, no clock, no randomness.
+"""Assigns experts to trainers, and reassigns them as trainers join and leave.
 
-`placement` has the algorithms that choose the experts. This module applies them to a run.
+`placement` contains the algorithms that choose the experts. This module applies them to a run. No
+I/O, no clock, no randomness.
 """
 
 from __future__ import annotations
@@ -23,29 +24,31 @@ class ExpertPlacer:
 
     Attributes:
         membership: The peers.
-        orphaned_since: The experts that no present peer trains, and since when.
+        orphaned_since: The experts that no connected peer trains, each with the time at which it
+            lost its last trainer.
     """
 
     membership: Membership
     orphaned_since: dict[int, float] = field(default_factory=dict)
 
     def experts_for(self, hello: Hello, now: float) -> tuple[int, ...]:
-        """Returns the experts of a trainer that says hello.
+        """Returns the experts to assign to a connecting trainer.
 
         Raises:
-            Refused: Shares are fixed, and the trainer cannot get one.
+            Refused: Expert subsets are fixed, and the trainer's invite does not allow its request.
         """
         if self.membership.state.manifest.placement.has_fixed_shares:
             return self._fixed_share(hello)
         return self._movable_experts(hello, now)
 
     def rebalance(self, now: float, abandoned: Collection[int] = ()) -> list[log.Placed]:
-        """Finds trainers for orphaned experts, or takes adopted ones back once others train them.
+        """Reassigns orphaned experts, or unassigns extra experts that other peers now train.
 
         Args:
-            now: The time.
-            abandoned: The experts of a peer that has left for good. Other orphans wait for
-                `placement.adoption_timeout_s`, in case their trainer comes back.
+            now: The current time.
+            abandoned: The experts of a peer that has left permanently, which are reassigned
+                immediately. Other orphaned experts are reassigned after
+                `placement.adoption_timeout_s`, in case their trainer reconnects.
 
         Returns:
             The entries for the trainers whose experts change.
@@ -64,7 +67,10 @@ class ExpertPlacer:
         return self._hand_over(due, trainers)
 
     def rebalance_for_round(self) -> list[log.Placed]:
-        """Like `rebalance`, when a round of slices opens. A later move would void a slice."""
+        """Rebalances the experts of a synchronous run at the start of a round.
+
+        Reassigning an expert later in the round would invalidate the trainer's local steps.
+        """
         state = self.membership.state
         if state.open_round is None or state.manifest.placement.has_fixed_shares:
             return []
@@ -83,7 +89,7 @@ class ExpertPlacer:
         max_held_experts = {record.peer: record.max_held_experts for record in trainers}
         changes = placement.adopt(orphans, flexible, max_held_experts)
         if not changes:
-            # A newcomer relieves no other trainer until it has weights: it may leave before that.
+            # A new peer replaces another trainer only once it has weights, as it may leave earlier.
             settled = {record.peer: record.experts for record in trainers if record.has_weights}
             changes = placement.give_back(groups, manifest.experts_per_peer, flexible, settled)
         return [log.Placed(peer, experts) for peer, experts in changes.items()]
@@ -94,7 +100,7 @@ class ExpertPlacer:
         return [expert for expert in range(manifest.model.num_experts) if expert not in covered]
 
     def _fixed_share(self, hello: Hello) -> tuple[int, ...]:
-        """Returns what the trainer owns, together with what it asks for beyond that."""
+        """Returns the trainer's current experts, plus any additional experts that it requests."""
         state = self.membership.state
         groups = state.manifest.expert_groups()
         member = state.members[hello.peer]
@@ -109,7 +115,7 @@ class ExpertPlacer:
         else:
             return usual
 
-        # `pull --without` resets all experts of a peer, so a share must not cover other peers'.
+        # `pull --without` resets all experts of a peer, so avoid overlap with other peers' experts.
         num_owners = Counter(expert for share in shares for expert in share)
         is_usual_size = len(wanted) <= len(usual)
         overlap = sum(num_owners[expert] for expert in wanted)
@@ -131,8 +137,8 @@ class ExpertPlacer:
 
         num_wanted = manifest.experts_per_peer if hello.num_experts is None else hello.num_experts
         num_wanted = min(num_wanted, manifest.model.num_experts)
-        # A peer that comes back keeps its experts, since it has their optimizer state. It also
-        # keeps those that it adopted, until `rebalance` takes them back, if it still has room.
+        # A reconnecting peer keeps its experts, because it has their optimizer state. If it still
+        # has capacity, it also keeps any adopted experts until `rebalance` unassigns them.
         current = self.membership.state.members[hello.peer].experts
         has_adopted = hello.num_experts is None and len(current) > num_wanted
         is_kept = has_adopted or placement.is_placed(len(current), num_wanted, groups)
@@ -142,11 +148,11 @@ class ExpertPlacer:
         return placement.place(hello.peer, num_wanted, groups, held, hello.max_held_experts)
 
     def _held_experts(self, now: float) -> placement.Placement:
-        """Returns the experts of the peers that are present or expected back in a moment."""
+        """Returns the experts of the peers that are connected or expected to reconnect soon."""
         recently = now - self.membership.state.manifest.placement.adoption_timeout_s
         held = {record.peer: record.experts for record in self._expected_trainers()}
         for record in self.membership.peers.values():
-            # A newcomer that has just got its experts is away while it builds its model.
+            # A new peer disconnects after receiving its experts, while it builds its model.
             is_newcomer = bool(record.process) and not record.has_weights
             if record.is_live or (is_newcomer and record.last_seen_at > recently):
                 held[record.peer] = record.experts

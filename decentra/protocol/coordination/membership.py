@@ -1,7 +1,8 @@
-"""Which of a run's members are present. No I/O, no clock, no randomness.
+"""Tracks which members of a run are present. No I/O, no clock, no randomness.
 
-A peer is present from its hello until it says goodbye or its lease runs out. Every message renews
-the lease. Presence is not in the log: in a new term, all peers say hello again.
+A peer is *present* from its `Hello` message until it sends `Goodbye` or its lease (an inactivity
+timeout) expires. Every message renews the lease. Presence is not recorded in the log, so all peers
+send `Hello` again after the host restarts.
 """
 
 from __future__ import annotations
@@ -15,25 +16,28 @@ from decentra.protocol import log, pacing, timing
 from decentra.protocol.messages import Counters, Goodbye, Heartbeat, Hello, PeerView, Role
 from decentra.protocol.run_state import RunState
 
-MAX_ABSENT = 64  # peers that have left and still have a record
+MAX_ABSENT = 64  # the number of absent peers whose records are kept
 
 
 @dataclass(frozen=True, slots=True)
 class PeerRecord(PeerView):
-    """A peer with what only the service knows of it. A message has only the fields of `PeerView`.
+    """A `PeerView` with additional fields that are private to the service and are never sent.
 
     Attributes:
-        has_stream: It has said hello, and its stream has not ended since.
-        has_left: It has said goodbye, and not because of a crash.
-        chose_experts: It asked for certain experts or a number of them, and gets no others.
+        has_stream: Whether the peer has sent `Hello` and its stream is still open.
+        has_left: Whether the peer has sent `Goodbye` for a reason other than a crash.
+        chose_experts: Whether the peer requested specific experts or a specific number of experts.
+            Such a peer is excluded from rebalancing.
         max_held_experts: See `Hello`.
-        expected_until: It has just joined, and keeps a place for its first hello until this time.
-        last_seen_at: When its newest message arrived.
+        expected_until: For a newly admitted peer, the time until which a slot is reserved for its
+            first `Hello`.
+        last_seen_at: The arrival time of the peer's latest message.
         failed_peers: See `Heartbeat`.
         stuck_weights: See `Heartbeat`.
         progress_bytes: See `Heartbeat`.
         delivered: See `Heartbeat`.
-        may_enrol: It has not declared its rows to an open round since it connected.
+        may_enrol: Whether the peer has not yet declared its data size to an open round since it
+            connected.
     """
 
     has_stream: bool = False
@@ -50,19 +54,19 @@ class PeerRecord(PeerView):
 
     @property
     def has_weights(self) -> bool:
-        """Whether the peer has any weights of the run. They need not be the newest."""
+        """Whether the peer has any version of the run's weights, not necessarily the latest."""
         return self.position > 0
 
 
 @dataclass
 class Membership:
-    """Tracks the members that are present or left recently. Its cost follows only those.
+    """Tracks the members that are present or left recently. Other members add no overhead.
 
     Attributes:
         state: The state of the run.
-        peers: Their records.
-        to_announce: The peers that have changed in a way that the others have yet to learn of.
-        version: Grows with each change of the peers or the run that matters to the plan.
+        peers: The records of the tracked members.
+        to_announce: The peers with changes that have not yet been sent to the other peers.
+        version: A counter that increases with each change that may affect the plan.
     """
 
     state: RunState
@@ -84,7 +88,7 @@ class Membership:
         return [trainer for trainer in trainers if trainer.has_weights and not trainer.is_idle]
 
     def expect_recent_members(self) -> None:
-        """Begins a term with records of the host and of the members that contributed last."""
+        """Initialises a term's records with the host and the most recent contributors."""
 
         def recency(member: log.Member) -> tuple[bool, int]:
             return member.peer == self.state.host, member.contributed
@@ -94,7 +98,7 @@ class Membership:
         self.peers = {member.peer: self._record_of(member.peer) for member in recent}
 
     def on_entry(self, entry: log.Entry, now: float) -> None:
-        """Notes an entry that the state has applied."""
+        """Updates the records after an entry has been applied to the state."""
         match entry:
             case log.Admitted():
                 if self.peers.pop(entry.replaces, None) is not None:
@@ -116,13 +120,13 @@ class Membership:
                 self.mark_absent(PeerId(entry.subject), f"revoked: {entry.reason}")
 
     def on_hello(self, hello: Hello, now: float) -> None:
-        """Makes a member present."""
+        """Marks a member as present."""
         record = replace(
             self._record_of(hello.peer),
             is_live=True,
             process=hello.process,
             addresses=hello.addresses,
-            # Its first heartbeat says how far it has applied the log.
+            # A placeholder until the first heartbeat reports the peer's actual log position.
             position=int(hello.has_weights),
             has_open_port=hello.has_open_port,
             is_done=False,
@@ -139,17 +143,18 @@ class Membership:
         self._put(record)
 
     def has_stream(self, peer: PeerId) -> bool:
-        """Returns whether the peer has said hello, and its stream has not ended since."""
+        """Returns whether the peer has sent `Hello` and its stream is still open."""
         return peer in self.peers and self.peers[peer].has_stream
 
     def is_expected(self, peer: PeerId, now: float) -> bool:
-        """Returns whether the peer has just joined, and has yet to say hello."""
+        """Returns whether the peer was admitted recently and has not sent `Hello` yet."""
         return peer in self.peers and now < self.peers[peer].expected_until
 
     def occupants(self, now: float, *, with_expected: bool) -> set[PeerId]:
-        """Returns the peers that take the run's places. The host needs none.
+        """Returns the peers that occupy one of the `admission.max_peers` slots.
 
-        They are those that are connected, those that a sync run waits for, and newcomers if asked.
+        These are the connected peers and the participants that a synchronous run waits for. With
+        `with_expected`, newly admitted peers are included too. The host does not use a slot.
         """
         state = self.state
         occupants = set()
@@ -164,7 +169,11 @@ class Membership:
         return {peer for peer in occupants if peer not in state.revoked and peer != state.host}
 
     def has_budget(self, peer: PeerId, now: float) -> bool:
-        """Returns whether the peer is connected, or is about to be after a join or a new term."""
+        """Returns whether the peer gets its own resource quota at the service.
+
+        This is the case if the peer is connected, or is expected to connect because it was just
+        admitted or a new term has begun.
+        """
         record = self.peers.get(peer)
         if record is None:
             return False
@@ -173,7 +182,7 @@ class Membership:
         return is_connected or is_from_last_term or self.is_expected(peer, now)
 
     def renew_lease(self, peer: PeerId, now: float) -> None:
-        """Notes a message of a peer that has a stream. A silent peer is present again."""
+        """Renews a peer's lease on receiving a message, and marks the peer as present again."""
         record = self.peers[peer]
         is_back = not record.is_live
         may_enrol = record.may_enrol or is_back
@@ -182,7 +191,7 @@ class Membership:
 
     def on_heartbeat(self, peer: PeerId, heartbeat: Heartbeat) -> None:
         """Records what a peer reports about itself."""
-        # Counters go to all peers, so they must not be longer than necessary.
+        # Counters are sent to all peers, so truncate them to the necessary length.
         expert_tokens = heartbeat.counters.expert_tokens[: self.state.manifest.model.num_experts]
         counters = self._on_current_branch(heartbeat.counters)
         before = self.peers[peer]
@@ -202,7 +211,7 @@ class Membership:
             self.version += 1
 
     def on_goodbye(self, peer: PeerId, goodbye: Goodbye) -> None:
-        """Makes a peer absent. Its messages that are still under way will be ignored."""
+        """Marks a peer as absent. Any of its messages that are still in flight will be ignored."""
         self.mark_absent(peer, goodbye.reason)
         record = replace(self.peers[peer], has_stream=False, has_left=not goodbye.is_crash)
         self._put(record, is_news=False)
@@ -210,8 +219,8 @@ class Membership:
     def on_stream_end(self, peer: PeerId, process: str, now: float) -> None:
         """Shortens the lease of a peer whose stream has ended.
 
-        The stream of a killed process ends at once. The peer gets a moment to come back, so that
-        the others do not wait for its whole lease.
+        The stream of a killed process ends immediately. The peer then has `timing.RECONNECT_S` to
+        reconnect, so that the other peers do not have to wait for its full lease to expire.
         """
         if not self.has_stream(peer) or self.peers[peer].process != process:
             return
@@ -221,11 +230,11 @@ class Membership:
         self._put(replace(record, has_stream=False, last_seen_at=last_seen_at), is_news=False)
 
     def expire(self, now: float) -> None:
-        """Makes silent peers absent, and drops the records of all but the last absent ones."""
+        """Marks peers with expired leases as absent, and prunes the oldest absent records."""
         lease_s = self.state.manifest.rounds.lease_s
         for record in self.present():
             if now - record.last_seen_at >= lease_s:
-                self.mark_absent(record.peer, f"silent for {lease_s:g} s")
+                self.mark_absent(record.peer, f"no response for {lease_s:g} s")
 
         absent = [record for record in self.peers.values() if not record.is_live]
         absent.sort(key=lambda record: record.last_seen_at)
@@ -236,7 +245,7 @@ class Membership:
                 self.to_announce.add(record.peer)
 
     def mark_absent(self, peer: PeerId, reason: str) -> None:
-        """Makes a present peer absent. People see `reason` as its state."""
+        """Marks a present peer as absent. `reason` is displayed to users as the peer's state."""
         record = self.peers.get(peer)
         if record is not None and record.is_live:
             counters = replace(record.counters, state=reason)
@@ -247,7 +256,10 @@ class Membership:
         return counters if counters.branch == self.state.branch else counters.without_losses()
 
     def _record_of(self, peer: PeerId) -> PeerRecord:
-        """The log has the last word on experts and trust, also if a peer has brought it."""
+        """Returns a member's record, with its experts and trust taken from the log.
+
+        The log is authoritative for these fields, even if the host received it from a peer.
+        """
         member = self.state.members[peer]
         record = self.peers.get(peer) or PeerRecord(peer, member.name, member.role, is_live=False)
         return replace(record, experts=member.experts, is_trusted=member.rights.is_trusted)
@@ -263,8 +275,8 @@ def _affects_plan(before: PeerRecord, after: PeerRecord) -> bool:
     return (
         before.has_weights != after.has_weights
         or before.failed_peers != after.failed_peers
-        # A peer that is done gives up its turn. Without a dense module, there may be no further
-        # round that would end it.
+        # A finished peer must release its turn now. Without a dense module, there may be no further
+        # round that would end the turn.
         or before.is_done != after.is_done
         or before.is_idle != after.is_idle
     )

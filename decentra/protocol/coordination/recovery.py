@@ -1,14 +1,16 @@
-"""Rolls a run back when its host cannot get the newest weights. No I/O, no clock, no randomness.
+"""Rolls a run back when its host cannot get the latest weights. No I/O, no clock, no randomness.
 
-The host has stored every update of its own terms. It lacks weights only after it took a newer log
-from its peers, or if its disk is damaged.
+The host stores every update that it commits. It can only be missing weights if it has adopted a
+newer log from its peers, or if its disk is damaged.
 
-It then waits for `rounds.rollback_timeout_s`. Bytes that arrive earn back the time that they take
-at the least speed. So a source at that speed keeps the wait going, and a slower one cannot.
+In that case, the host tries to download the weights, and rolls back after
+`rounds.rollback_timeout_s`. Received bytes extend this timeout by the time that they would take at
+the minimum speed, `timing.MIN_BYTES_PER_S`. A source that sustains this speed therefore never
+causes a timeout, while a slower source eventually does.
 
-False bytes are recognised only at their end. So each source can delay a rollback by
-about as long as two copies take at the least speed. If a source is silent for the time of one copy,
-the host may roll back before it asks the next.
+Corrupt data is detected only when a download completes. Each source can therefore delay a rollback
+by about the duration of two downloads at the minimum speed. If a source is unresponsive for the
+duration of one such download, the host may roll back before it tries the next source.
 """
 
 from __future__ import annotations
@@ -22,12 +24,12 @@ from decentra.protocol.coordination.membership import Membership
 
 @dataclass
 class Recovery:
-    """Watches for weights that are lost.
+    """Detects lost weights, and creates the rollback that recovers from the loss.
 
     Attributes:
         membership: The peers.
-        lost_since: The fragments whose newest weights no peer has given the host, and since when.
-            Progress moves that time forward.
+        lost_since: The fragments whose latest weights the host could not download, each with the
+            start time of its timeout. Download progress moves that time forward.
     """
 
     membership: Membership
@@ -35,14 +37,14 @@ class Recovery:
     _progress_bytes: int = 0
 
     def effective(self, rollback: log.Rollback) -> log.Rollback | None:
-        """Returns the part of a rollback that changes something; None if there is none.
+        """Returns the part of a rollback that has an effect, or None if it has none.
 
-        In a sync run it has to take all fragments to one closed round.
+        In a synchronous run, a rollback must restore all fragments to the same closed round.
         """
         state = self.membership.state
         if state.is_over:
             return None
-        if rollback.round is not None:  # also if the later rounds have not moved the weights
+        if rollback.round is not None:  # applies even if later rounds left the weights unchanged
             is_earlier = rollback.round < len(state.closed_rounds)
             digest = log.digest_of_all(dict(rollback.weights))
             is_valid = is_earlier and digest == state.weights_of_round(rollback.round)
@@ -65,26 +67,27 @@ class Recovery:
         held = self._held_weights()
         earned_s = self._take_progress_bytes() / timing.MIN_BYTES_PER_S
 
-        # Without trainers waiting costs nothing, and a peer that sleeps may have the weights.
+        # The timeout does not run while no trainer is connected. Waiting then costs nothing, and an
+        # offline peer may have the weights.
         are_needed = state.is_stopping or bool(self.membership.present_trainers())
         earlier = self.lost_since if are_needed else {}
-        # All fragments earn the time, since the host fetches only a few at once.
+        # Progress extends the timeout of all fragments, as the host fetches only a few at a time.
         self.lost_since = {each: min(now, earlier.get(each, now) + earned_s) for each in held}
 
         fallbacks = {}
         for fragment, since in self.lost_since.items():
             if held[fragment] and now >= since + state.manifest.rounds.rollback_timeout_s:
                 fallbacks[fragment] = held[fragment]
-                self.lost_since[fragment] = now  # the host needs a moment to see the entry
+                self.lost_since[fragment] = now  # give the host's peer time to apply the entry
         return self._roll_back_to(fallbacks)
 
     def give_up(self) -> log.Rollback | None:
-        """Returns the rollback that the wait would end with; None if the host has no weights."""
+        """Returns a rollback to the host's weights without waiting, or None if it has none."""
         held = self._held_weights()
         return self._roll_back_to({fragment: held[fragment] for fragment in held if held[fragment]})
 
     def _held_weights(self) -> dict[FragmentId, Digest]:
-        """Returns the host's own weights of the lost fragments; `NO_DIGEST` where it has none."""
+        """Returns the weights that the host has for each lost fragment; `NO_DIGEST` if none."""
         host = self.membership.peers.get(self.membership.state.host)
         return dict(host.stuck_weights) if host is not None and host.is_live else {}
 
@@ -97,5 +100,5 @@ class Recovery:
 
     def _roll_back_to(self, fallbacks: dict[FragmentId, Digest]) -> log.Rollback | None:
         examples = ", ".join(list(fallbacks)[:3])
-        reason = f"no present peer has the newest weights of {examples}; back to the host's"
+        reason = f"no connected peer has the newest weights of {examples}; restored the host's"
         return self.effective(log.Rollback(tuple(fallbacks.items()), reason, keeps_progress=True))

@@ -1,19 +1,25 @@
-"""Deals the shards of a run's public dataset to its trainers. No I/O, clock or randomness.
+"""Assigns the shards (ranges of rows) of a run's public dataset to its trainers.
 
-1. A shard has one reader. Only that reader moves its position, and only forwards.
-2. A grant follows the entry that deals its shards. Positions are written with each such entry, when
-   their reader has gone, and now and then. A reader repeats what a restarted service has lost.
-3. A reader that needs a shard gets an abandoned one, from its position, and else the next new one.
-4. A shard is abandoned if its reader is absent for `placement.adoption_timeout_s`, or has read
-   nothing for `STALLED_S`. Once its pass has no new shard left, it waits for no absent reader.
-5. A reader gets shards at a limited pace. So one that lies about its position cannot flood the log,
-   or make the others skip a large dataset in a moment.
+1. Each shard has one reader. Only that reader can change the shard's position, and only forwards.
+2. An assignment is written to the log before it is sent to the reader. Positions are logged with
+   each assignment, when their reader leaves, and periodically. If the service restarts and loses a
+   position, the reader's next report restores it.
+3. A reader that needs a shard gets an abandoned shard and continues from its position. If there is
+   none, it gets the next new shard.
+4. A shard is abandoned if its reader is absent for `placement.adoption_timeout_s`, or has made no
+   progress for `STALLED_S`. Once all shards of a pass over the dataset have been assigned, the
+   shards of absent readers are abandoned immediately.
+5. Assignments are rate-limited per reader. A reader that reports false positions therefore cannot
+   flood the log, or make the other readers quickly skip a large dataset.
 
-No peer waits for the last rows of a pass. Once all are dealt, the next pass begins. A stage with
-another dataset begins with an empty table, and reports about the earlier dataset are ignored.
+No peer waits for the last rows of a pass. The next pass begins as soon as all shards have been
+assigned. A stage with a different dataset starts with an empty shard table, and reports about the
+previous dataset are ignored.
 
-Each change is an entry of the log, which a peer's budget limits. So a peer that reads more than 500
-shards for one delta then gets at most one every 25 s.
+Each change is a log entry, and log entries are charged to the peer's quota. A peer that reads more
+than 500 shards for a single delta is then limited to one shard every 25 s.
+
+No I/O, clock or randomness.
 """
 
 from __future__ import annotations
@@ -38,12 +44,18 @@ from decentra.protocol.shards import (
 SAVE_INTERVAL_S = timing.EXPIRY_S / 10
 STALLED_S = 3 * timing.EXPIRY_S  # longer than a download on a slow link, or an evaluation
 MIN_DEAL_INTERVAL_S = 0.8 * timing.TICK_S
-MAX_ROWS_PER_S = 5000.0  # more than a node of a cluster trains on
+MAX_ROWS_PER_S = 5000.0  # more than the training throughput of a cluster node
 
 
 @dataclass
 class _Reader:
-    """The times at which a reader last reported, last read or got rows, and may get more."""
+    """The timestamps of one reader.
+
+    Attributes:
+        reported_at: When the reader last sent a report.
+        advanced_at: When the reader last made progress or was assigned a shard.
+        next_deal_at: The earliest time at which the reader may be assigned another shard.
+    """
 
     reported_at: float
     advanced_at: float
@@ -52,16 +64,17 @@ class _Reader:
 
 @dataclass
 class ShardAssigner:
-    """Decides who reads which shard. It does nothing in a run without a dataset.
+    """Assigns shards to readers. Does nothing in a run without a public dataset.
 
     Attributes:
         membership: The peers.
-        started_at: When this process of the service began. Readers get time to come back.
+        started_at: The start time of the service process. Readers from before that time get a grace
+            period to reconnect.
     """
 
     membership: Membership
     started_at: float
-    _unsaved: dict[int, int] = field(default_factory=dict)  # rows read, where the log has fewer
+    _unsaved: dict[int, int] = field(default_factory=dict)  # positions that are not logged yet
     _readers: dict[PeerId, _Reader] = field(default_factory=dict)  # since `started_at`
     _saved_at: float = 0.0
 
@@ -70,7 +83,7 @@ class ShardAssigner:
         return self.membership.state
 
     def on_report(self, peer: PeerId, report: ShardReport, now: float) -> log.Dealt | None:
-        """Records a present peer's positions. Returns the entry that deals it more, if any."""
+        """Records a peer's positions, and returns an entry that assigns more shards, if needed."""
         if not self._may_read(peer) or report.dataset != self._dataset.id:
             return None
         reader = self._readers.setdefault(peer, _Reader(now, now, now))
@@ -91,16 +104,16 @@ class ShardAssigner:
         return log.Dealt((*held, *dealt))
 
     def grant_for(self, peer: PeerId, report: ShardReport) -> ShardGrant | None:
-        """Returns a peer's shards, unless its report shows that it knows them."""
+        """Returns a grant with the peer's shards, or None if its report is already up to date."""
         if self.state.dataset is None or report.dataset != self._dataset.id:
-            return None  # it learns of the present dataset from the log
+            return None  # the peer gets the current dataset from the log
         positions = [ShardPosition(shard.number, shard.num_read) for shard in self._shards_of(peer)]
         if set(positions) == set(report.positions):
             return None
         return ShardGrant(report.dataset, tuple(positions))
 
     def due_save(self, now: float) -> log.Dealt | None:
-        """Returns the entry with the positions that the log lacks, if one is due."""
+        """Returns an entry with the unsaved positions, if it is time to save them."""
         self._forget_readers(now)
         if self.state.is_over:
             return None
@@ -114,7 +127,7 @@ class ShardAssigner:
         return log.Dealt(tuple(shards))
 
     def on_entry(self, entry: log.Entry) -> None:
-        """Forgets the positions that the log has now."""
+        """Drops the unsaved positions that the log now contains."""
         if not isinstance(entry, log.Dealt | log.Snapshot | log.Staged):
             return
         unfinished = self.state.shards.unfinished
@@ -123,7 +136,7 @@ class ShardAssigner:
                 del self._unsaved[number]
 
     def num_passes(self) -> float | None:
-        """Returns the rows that are read, in passes: 1.5 is the middle of the second one."""
+        """Returns the number of passes over the dataset, e.g. 1.5 halfway through the second."""
         dataset = self.state.dataset
         if dataset is None:
             return None
@@ -144,7 +157,7 @@ class ShardAssigner:
         return self.state.members[peer].role is Role.TRAINER
 
     def _record(self, peer: PeerId, position: ShardPosition) -> bool:
-        """Returns whether the position is news."""
+        """Records a reported position, and returns whether it advanced the shard."""
         shard = self.state.shards.unfinished.get(position.number)
         if shard is None or shard.reader != peer:
             return False
@@ -176,10 +189,10 @@ class ShardAssigner:
         reader = self._readers.get(shard.reader)
         if reader is not None and self._is_present(shard.reader):
             return now >= reader.advanced_at + STALLED_S
-        # Otherwise peers that come and go could make the table grow without end.
+        # Without this cap, peers that keep joining and leaving could grow the table indefinitely.
         if len(table.unfinished) >= 2 * SHARDS_PER_READER * manifest.admission.max_peers:
             return True
-        if reader is None:  # it may have read on while the service was away
+        if reader is None:  # the reader may have continued while the service was down
             return now >= self.started_at + manifest.placement.adoption_timeout_s
         num_shards = self._dataset.num_shards
         is_pass_dealt = shard.number // num_shards < (table.num_dealt + 1) // num_shards

@@ -1,6 +1,7 @@
-"""Which trainers offer deltas in a round, if there are too many for all to do so.
+"""Chooses which trainers send deltas in a round when there are too many for all of them to send.
 
-No I/O, no clock, no randomness: the lottery is a hash of the turn's number.
+The chosen group is called a *turn*. No I/O, no clock, no randomness: the pseudo-random selection is
+based on a hash of the turn number.
 """
 
 from __future__ import annotations
@@ -11,33 +12,33 @@ from dataclasses import dataclass, field
 from decentra.ids import PeerId
 from decentra.protocol.placement import rendezvous
 
-MIN_TURN_SIZE = 16  # this many trainers may offer at a time, however few fragments there are
+MIN_TURN_SIZE = 16  # this many trainers may always send, regardless of the number of fragments
 MAX_DELTAS_PER_TURN = 1 << 14
 
 
 def turn_size(num_fragments: int) -> int:
-    """Returns how many trainers may offer at a time."""
-    # With two trainers for each fragment, no reducer gets more than about two deltas of the whole
-    # model.
+    """Returns the number of trainers that may send deltas in the same turn."""
+    # With two trainers per fragment, each reducer receives at most about twice the size of a
+    # full-model delta.
     return max(MIN_TURN_SIZE, min(2 * num_fragments, MAX_DELTAS_PER_TURN // num_fragments))
 
 
 @dataclass
 class Turns:
-    """Remembers when each trainer last had a turn."""
+    """Draws the trainers of each turn, and tracks when each trainer last had a turn."""
 
     _number: int = 0
     _last_turn_of: dict[PeerId, int] = field(default_factory=dict)
 
     def draw(self, trainers: Sequence[PeerId], size: int) -> tuple[PeerId, ...]:
-        """Returns the trainers of the next turn, or none if all of them fit into one.
+        """Returns the trainers of the next turn, or an empty tuple if all of them fit in one turn.
 
-        Half of them are those that have waited longest. The rest is drawn by lot, so that trainers
-        that joined together do not stay together.
+        Half of the turn consists of the trainers that have waited longest. The other half is chosen
+        pseudo-randomly, so that trainers that joined together do not stay in the same turn.
 
         Args:
             trainers: The candidates.
-            size: How many to choose.
+            size: The number of trainers to choose.
         """
         if len(trainers) <= size:
             return ()
@@ -45,7 +46,7 @@ class Turns:
         by_lot = sorted(trainers, key=lambda peer: rendezvous(str(self._number), peer))
         by_wait = sorted(by_lot, key=lambda peer: self._last_turn_of.get(peer, 0))
         num_by_wait = size // 2
-        # The trainers of recent turns are not in the lottery. They may not have made their steps.
+        # Exclude the trainers of recent turns, which may not have finished their local steps yet.
         num_rested = (len(trainers) + size + 1) // 2
         in_lottery = set(by_wait[num_by_wait:num_rested])
         drawn = [peer for peer in by_lot if peer in in_lottery]
@@ -55,6 +56,6 @@ class Turns:
         return tuple(sorted(chosen))
 
     def keep_only(self, peers: Collection[PeerId]) -> None:
-        """Forgets all other peers."""
+        """Removes the records of all peers except the given ones."""
         for peer in self._last_turn_of.keys() - peers:
             del self._last_turn_of[peer]

@@ -1,6 +1,7 @@
-"""Builds the views that peers get of the run. No I/O, no clock, no randomness.
+"""Builds the `SwarmView` messages that describe the run and its peers.
 
-A peer gets one complete `SwarmView` when it connects, and changes from then on.
+A peer receives one complete view when it connects, and incremental views after that. No I/O, no
+clock, no randomness.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class ViewFeed:
     _has_run_changed: bool = False
 
     def on_entry(self, entry: log.Entry) -> None:
-        """Notes what the next change has to carry because of an entry."""
+        """Records whether an entry changes the run's status, which the next view must report."""
         if isinstance(entry, log.Stopping | log.Ended | log.Resumed | log.Staged):
             self._has_run_changed = True
 
@@ -42,7 +43,7 @@ class ViewFeed:
         return replace(view_of(self.membership.state), peers=tuple(records), clock=self.clock)
 
     def take_change(self) -> SwarmView | None:
-        """Returns what has changed since the last call; None if nothing has."""
+        """Returns an incremental view of the changes since the last call, or None if unchanged."""
         records = self.membership.peers
         changed = sorted(self.membership.to_announce)
         if not changed and not self._has_run_changed and self.clock == self._sent_clock:
@@ -61,13 +62,13 @@ class ViewFeed:
 
 @dataclass(frozen=True)
 class RunStatus:
-    """A run as a reader sees it.
+    """The status of a run, as obtained by a reader such as `decentra status`.
 
     Attributes:
-        state: The verified state of its log.
-        swarm: Its peers, as the source has last heard of them.
-        diagnostics: Only a running service has any.
-        view_of: While the host is away, the name of the peer that was asked instead.
+        state: The state derived from the verified log.
+        swarm: The run's peers, as last known to the queried host or peer.
+        diagnostics: Additional status information, which only a running service provides.
+        view_of: If the host is unreachable, the name of the peer that was queried instead.
     """
 
     state: RunState
@@ -77,7 +78,7 @@ class RunStatus:
 
 
 def view_of(state: RunState) -> SwarmView:
-    """Returns the part of a view that follows from the log, without peers."""
+    """Returns the part of a view that is derived from the log. It contains no peers."""
     return SwarmView(
         is_stopping=state.is_stopping,
         is_over=state.is_over,
@@ -89,7 +90,7 @@ def view_of(state: RunState) -> SwarmView:
 
 
 def merge_views(views: Sequence[SwarmView]) -> SwarmView:
-    """Returns one view that has the same effect on a reader as these in order.
+    """Merges views into a single view that is equivalent to applying them in order.
 
     Args:
         views: At least one view, oldest first.

@@ -112,7 +112,7 @@ def test_the_status_is_json_and_says_who_trains_what() -> None:
 def test_the_status_says_what_the_run_waits_for_with_names_instead_of_ids() -> None:
     waiting = small_run(has_trained=False)
     training = small_run(has_trained=True)
-    assert waiting["waits_for"] == "waits for trainer to get the weights"
+    assert waiting["waits_for"] == "waiting for trainer to get the weights"
     assert training["waits_for"] == "peers train; the newest round was 2 s ago"
 
 

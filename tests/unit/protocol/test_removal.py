@@ -22,15 +22,15 @@ def test_a_removal_names_what_others_lose_and_promises_no_exact_unlearning() -> 
     removal = plan_removal(SHARES, ["anna"], has_dense_parameters=False)
     assert removal.experts == (0, 1, 2)
     assert removal.also_lost == {"cleo": (1, 2)}
-    assert "what cleo trained in experts 1-2 is lost" in removal.describe()
-    assert "no exact unlearning" in removal.describe()
-    assert "still hold data" not in removal.describe()
+    assert "cleo's training of experts 1-2 is lost" in removal.describe()
+    assert "not exact unlearning" in removal.describe()
+    assert "still contain data" not in removal.describe()
 
 
 def test_a_removal_says_that_dense_parameters_stay() -> None:
     removal = plan_removal(SHARES, ["anna", "cleo", "id:aaaaaaaa"], has_dense_parameters=True)
     assert removal.also_lost == {"ben": (3,)}
-    assert "still hold data of anna and cleo" in removal.describe()
+    assert "still contain data from anna and cleo" in removal.describe()
 
 
 def test_a_removal_that_would_empty_the_other_shares_is_refused() -> None:

@@ -104,7 +104,9 @@ def test_the_reason_names_a_peer_whose_missing_score_rules_a_round_out() -> None
     overfits = dict(enumerate(OVERFITS))
     losses = {"anna": overfits, "ben": overfits, "cleo": {0: 2.0, 3: 1.0}}
     result = results.choose_result(sync_run(), losses, range(4))
-    assert result == log.Result(3, "round 2 is better for most peers, but has no score of cleo")
+    assert result == log.Result(
+        3, "round 2 is better for most peers, but was not validated by cleo"
+    )
 
 
 def test_rows_that_are_learnt_by_heart_get_the_last_round() -> None:
