@@ -15,12 +15,14 @@ from pathlib import Path
 
 from decentra.averaging.server import ServiceIdentity
 from decentra.config import Manifest, manifest_from_bytes
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, IntegrityError
 from decentra.host.service import service_identity
 from decentra.ids import Digest
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import SignedLog, sign_entries
-from decentra.protocol.messages import Term, next_number
+from decentra.protocol.lineage import CommitId
+from decentra.protocol.messages import RoundCheckpoint, Term, next_number
+from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
 from decentra.runs.access import KNOWN_PEERS_FILE
 from decentra.runs.run_dir import LOG_FILE, MANIFEST_FILE, RunDir
@@ -83,36 +85,40 @@ def take_over(run: RunDir, source: Path) -> None:
                 state = state.without_unapplied_entries()
                 peer_log = SignedLog(manifest, trust)
                 peer_log.extend(state.entries)
+                state = replace(state, entries=_sign_new_term(peer_log, identity, host_log.state))
             if news or is_fork or not (run.host / STATE_FILE).is_file():
-                _copy_state(peer, state, run, manifest)
+                checkpoints = _shared_checkpoints(run, host_log.state, peer_log.state)
+                _copy_state(peer, state, checkpoints, run, manifest)
             if (news or is_fork) and not peer_log.state.includes_commit(host_log.state.last_commit):
                 Folder(run.host).delete(EVALUATIONS_FILE)  # It describes the replaced weights.
             if news:
                 store.append([entry.signed for entry in news], first=news[0].position.number)
             if is_fork:
-                _store_with_new_term(store, peer_log, identity, host_log.state.revoked)
+                first = peer_log.position.number - len(peer_log.tail) + 1
+                store.append([*peer_log.tail, *state.entries], first=first)
         for name in (CONTACTS_FILE, KNOWN_PEERS_FILE):
             Folder(run.host).replace(name, peer.read(name) or b"")
 
 
-def _store_with_new_term(
-    store: LogStore, peer_log: SignedLog, identity: ServiceIdentity, revoked: set[str]
-) -> None:
-    """Stores a peer's log, followed by a snapshot that outranks the logs of all earlier hosts.
+def _sign_new_term(
+    peer_log: SignedLog, identity: ServiceIdentity, replaced: RunState
+) -> tuple[bytes, ...]:
+    """Returns a snapshot that continues a peer's log and outranks the logs of all earlier hosts.
 
-    Without that snapshot, the host would adopt the restored log again from the first peer that
-    connects. Revocations from both logs are retained.
+    Without it, the service or the host's storage peer would adopt the restored log again from the
+    first peer that connects. Revocations from both logs are retained.
     """
     certificate = identity.signed_certificate
+    is_shorter = replaced.num_commits <= peer_log.state.num_commits
     snapshot = replace(
         peer_log.state.snapshot(),
         term=Term(*identity.chain.check_certificate(certificate).host),
         certificate=certificate,
-        revoked=tuple(sorted(peer_log.state.revoked | revoked)),
+        revoked=tuple(sorted(peer_log.state.revoked | replaced.revoked)),
+        abandoned_commit=replaced.last_commit if is_shorter else CommitId(),
     )
     position = peer_log.position
-    signed = sign_entries(identity.service_key, identity.chain.run_id, position, [snapshot])
-    store.append([*peer_log.tail, *signed], first=position.number - len(peer_log.tail) + 1)
+    return tuple(sign_entries(identity.service_key, identity.chain.run_id, position, [snapshot]))
 
 
 def _manifest_of(run: RunDir, peer: Folder) -> Manifest:
@@ -128,13 +134,35 @@ def _manifest_of(run: RunDir, peer: Folder) -> Manifest:
     return manifest
 
 
-def _copy_state(peer: Folder, state: ReplicaState, run: RunDir, manifest: Manifest) -> None:
+def _shared_checkpoints(run: RunDir, old: RunState, new: RunState) -> tuple[RoundCheckpoint, ...]:
+    """Returns the host's own checkpoints that are also part of the history that it adopts."""
+    try:
+        saved = read_replica_state(Folder(run.host))
+    except IntegrityError:  # A take-over is the remedy for a damaged state file.
+        return ()
+    shared = []
+    for checkpoint in saved.checkpoints if saved else ():
+        may_be_rolled_back = new.branch != old.branch and not new.manifest.is_sync
+        is_kept = checkpoint.point.round in new.milestones or not may_be_rolled_back
+        if is_kept and new.includes_commit(checkpoint.commit) and new.has_round(checkpoint.point):
+            shared.append(checkpoint)
+    return tuple(shared)
+
+
+def _copy_state(
+    peer: Folder,
+    state: ReplicaState,
+    checkpoints: tuple[RoundCheckpoint, ...],
+    run: RunDir,
+    manifest: Manifest,
+) -> None:
     stored = BlobStore(peer.root / peer_state.BLOBS_DIR, also=(peer.root / peer_state.FILES_DIR,))
     model_files = [digest for parts in manifest.files.values() for digest in parts]
     _copy_blobs(stored, BlobStore(run.initial_checkpoint), [manifest.layout_digest, *model_files])
     weights = [digest for files in state.files for digest in files.digests]
     _copy_blobs(stored, BlobStore(run.host / peer_state.BLOBS_DIR), weights)
-    Folder(run.host).replace(STATE_FILE, state.for_new_host(is_sync=manifest.is_sync).to_bytes())
+    adopted = replace(state.for_new_host(is_sync=manifest.is_sync), checkpoints=checkpoints)
+    Folder(run.host).replace(STATE_FILE, adopted.to_bytes())
 
 
 def _copy_blobs(source: BlobStore, target: BlobStore, digests: Iterable[Digest]) -> None:

@@ -710,16 +710,18 @@ def _warn_of_stall(status: RunReport) -> str:
 
 
 def _warn_of_lost_rounds(status: RunReport) -> str:
-    copies = [(peer["rescued_round"] or 0, peer["name"]) for peer in status["peers"]]
-    number, name = max(copies, default=(0, ""))
-    if not number:
+    peers = [peer for peer in status["peers"] if peer["rescued_round"]]
+    if not peers:
         return ""
-    folder = rescued_path(number)
+    peers.sort(key=itemgetter("is_trusted", "rescued_round"), reverse=True)
+    claims = [f"{peer['name']} (round {peer['rescued_round']})" for peer in peers]
+    folder = rescued_path(peers[0]["rescued_round"] or 0)
     return (
-        f"{name} has kept the weights of round {number}, which this host has lost, for example in "
-        f"a restore from a backup. They are in the folder {folder} of that peer's state "
-        "directory. To discard them, ask the peer to delete that folder. To continue from them "
-        "instead of the current weights, copy it here, stop the host, and run:\n"
+        "These peers report that they have kept weights that this host has lost, for example in a "
+        f"restore from a backup: {format_some(claims, MAX_NAMED_PEERS)}. To discard the weights, "
+        f"ask these peers to delete the folder '{folder.parent}' in their state directories. To "
+        f"continue from them instead of the current weights, copy the folder {folder} of "
+        f"{peers[0]['name']} here, stop the host, and run:\n"
         f"    decentra host RUN_DIR --take-over {folder.name}"
     )
 

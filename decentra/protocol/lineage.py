@@ -31,12 +31,16 @@ class BranchPoint:
     first_round: Count
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, order=True)
 class CommitId:
     """Identifies a commit by the `Term.id` that wrote it and the number of commits up to it."""
 
     term_id: Label = ""
     num_commits: Count = 0
+
+    def includes(self, other: CommitId) -> bool:
+        """Returns whether `other` is this commit, or an earlier one of the same term."""
+        return other.term_id == self.term_id and other.num_commits <= self.num_commits
 
 
 def is_ancestor(
@@ -72,6 +76,6 @@ def includes_commit(last_commits: Sequence[CommitId], commit: CommitId) -> bool:
     """
     for last in last_commits:
         if last.term_id == commit.term_id:
-            return commit.num_commits <= last.num_commits
+            return last.includes(commit)
     is_truncated = len(last_commits) >= MAX_EARLIER_TERMS
     return commit.num_commits <= (last_commits[0].num_commits if is_truncated else 0)

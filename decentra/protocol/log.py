@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from itertools import zip_longest
 from typing import Annotated, ClassVar, get_args
@@ -549,6 +549,8 @@ class Snapshot:
         unfinished_shards: See `shards.ShardTable`.
         branch_points: The rollbacks of the whole model, oldest first.
         last_commits: The last commit of each recent term that has commits, oldest first.
+        abandoned_commit: The end of a shorter history that the organiser has replaced in a
+            take-over. Peers do not keep a copy of its weights.
     """
 
     TAG: ClassVar[str] = "snapshot"
@@ -581,6 +583,7 @@ class Snapshot:
     unfinished_shards: Many[DealtShard] = ()
     branch_points: Many[BranchPoint] = ()
     last_commits: Many[CommitId] = ()
+    abandoned_commit: CommitId = field(default_factory=CommitId)
 
 
 Entry = (

@@ -34,6 +34,7 @@ from decentra.protocol.bounds import (
     Total,
 )
 from decentra.protocol.evaluation import PeerEvaluation, TrainingStats, Work
+from decentra.protocol.lineage import CommitId
 from decentra.protocol.shards import ShardReport
 
 NO_PEER = PeerId("")
@@ -344,6 +345,7 @@ class Heartbeat:
         data_size: The amount of training data. Sending it enrols a trainer in a synchronous run.
         delivered: The trainers whose deltas for the open round the peer has stored. Only the host's
             value is used.
+        trained: Those of `delivered` whose deltas are not empty.
     """
 
     TAG: ClassVar[str] = "heartbeat"
@@ -356,6 +358,7 @@ class Heartbeat:
     progress_bytes: Total = 0
     data_size: DataSize | None = None
     delivered: Many[PeerId] = ()
+    trained: Many[PeerId] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -458,6 +461,7 @@ class ClockView:
         time_left_s: The estimated time remaining; None if there is no estimate yet.
         awaited: The names of the trainers that have not yet delivered for the open round.
         delivered: The names of the trainers whose deltas for that round the host has stored.
+        num_trained: How many of these trainers have sent deltas that are not empty.
         waits_for: A sentence that describes which peers the run is waiting for, and for how long.
             Empty if the run is not waiting.
         is_held_up: Whether an awaited peer is absent, so that the organiser may have to intervene.
@@ -468,6 +472,7 @@ class ClockView:
     time_left_s: Seconds | None = None
     awaited: Many[Label] = ()
     delivered: Many[Label] = ()
+    num_trained: Count = 0
     waits_for: Text = ""
     is_held_up: bool = False
     is_notable: bool = False
@@ -537,10 +542,17 @@ class RestorePoint:
 
 @dataclass(frozen=True, slots=True, order=True)
 class RoundCheckpoint:
-    """A round that the host has stored. `index` is the digest of its file list, a `RoundIndex`."""
+    """A round that the host has stored.
+
+    Attributes:
+        point: The round and its weights.
+        index: The digest of its file list, a `RoundIndex`.
+        commit: The log's newest commit when the round was stored.
+    """
 
     point: RestorePoint
     index: Digest
+    commit: CommitId
 
 
 @dataclass(frozen=True, slots=True)

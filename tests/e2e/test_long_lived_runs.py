@@ -86,8 +86,35 @@ def test_the_printed_command_recovers_the_rounds_of_a_restored_host(
         cluster.restart_host(host, run, invite, "--take-over", folder)
         cluster.wait_for_deltas(invite, "anna")
         assert cluster.status(invite)["num_rounds"] > lost["num_rounds"]
+        assert not host.events("log-lost")
         cluster.wait_for("the copy to be deleted", lambda: not Path(folder).exists())
         cluster.run("stop", run.root)
         result = anna.wait_for_success()
         assert result["weights"] == cluster.run("pull", invite, tmp_path / "model")["weights"]
         assert "merged tokens" in (tmp_path / "model/README.md").read_text()
+
+
+@pytest.mark.trial
+def test_a_take_over_keeps_the_finished_model_of_a_backup(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        run = cluster.init("stop.rounds=3", "stop.peers=1")
+        host = cluster.host(run).start()
+        invite = cluster.invite_of(host)
+        anna = cluster.peer("join", invite, "anna")
+        anna.start().wait_for_success()
+        finished = cluster.run("pull", run.root, tmp_path / "finished")
+        cluster.run("stage", run.root, "--extend", "--rounds", "20")
+        host.signal(signal.SIGSTOP)
+        backup = shutil.copytree(run.root, tmp_path / "backup")
+        host.signal(signal.SIGCONT)
+        anna.start().wait_for_success()
+
+        host.kill()
+        shutil.rmtree(run.root)
+        backup.rename(run.root)
+        num_starts = len(host.events("service-connected"))
+        cluster.restart_host(host, run, invite, "--take-over", str(tmp_path / "anna"))
+        cluster.wait_for("a new term", lambda: host.events("service-connected")[num_starts:])
+        number = str(finished["num_rounds"])
+        kept = cluster.run("pull", run.root, tmp_path / "kept", "--round", number)
+        assert kept["weights"] == finished["weights"]

@@ -12,7 +12,7 @@ from decentra.monitoring.status import RunReport, build_status
 from decentra.protocol.coordination.views import RunStatus
 from tests.sim.clock import on_virtual_time
 from tests.sim.epochs import hosted, join
-from tests.sim.small_run import ANNA, BEN
+from tests.sim.small_run import ANNA, BEN, CLEO
 from tests.sim.trainer import TOKENS_PER_STEP
 from tests.sim.world import World, start_run
 
@@ -81,6 +81,28 @@ async def test_a_peer_fails_if_another_stays_finite(is_sync: bool) -> None:
     await world.until(lambda: world.machines[ANNA].agent is None, 120)
     (failure,) = world.failures
     assert "other peers stay finite" in failure
+
+
+@on_virtual_time
+async def test_one_finite_peer_cannot_make_two_paused_ones_exit() -> None:
+    world = await start_run(ANNA, BEN)
+    set_drift(world, math.nan, ANNA, BEN)
+    await world.until(lambda: "anna, ben" in status_of(world)["warnings"].get("non_finite", ""))
+    world.start(CLEO, is_trusted=False)
+    await world.until_rounds(5)
+    assert not world.failures
+
+
+@on_virtual_time
+async def test_an_empty_slice_does_not_show_that_its_peer_is_finite() -> None:
+    """On the same weights, a peer with a loss scale overflows, and one without computes NaN."""
+    world = await two_trainers(is_sync=True)
+    set_drift(world, math.nan, BEN)
+    world.machines[ANNA].trainer.num_overflow_reports = 1
+    await world.until(lambda: world.agent(ANNA).sender.guard.is_paused)
+    await asyncio.sleep(120)
+    assert world.agent(ANNA).view.swarm.clock.delivered == (BEN,)
+    assert not world.failures
 
 
 @on_virtual_time

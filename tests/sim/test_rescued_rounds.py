@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from decentra.monitoring.status import build_status
+from decentra.protocol import lineage
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import Role
 from decentra.storage.replica_state import STATE_FILE, read_replica_state
 from tests.sim.clock import on_virtual_time
 from tests.sim.disk import MemoryDisk
 from tests.sim.epochs import hosted, join
-from tests.sim.small_run import ANNA, BEN
+from tests.sim.small_run import ANNA, BEN, CLEO
 from tests.sim.world import Backup, World, start_run
 
 
@@ -78,6 +80,57 @@ async def test_a_copy_is_kept_even_if_the_restored_run_has_overtaken_the_peer() 
     await world.until_rounds(1)
     await bring_anna_back(world)
     assert kept_rounds(world) == [num_rounds]
+
+
+@on_virtual_time
+async def test_a_copy_is_kept_after_a_take_over_from_an_outdated_peer() -> None:
+    world = await start_run(ANNA, BEN)
+    for peer, num_more in ((BEN, 1), (ANNA, 8)):
+        await world.until_rounds(num_more)
+        await world.let_trainers_catch_up()
+        world.agent(peer).leave("it was asked to")
+        await world.until(lambda peer=peer: world.machines[peer].agent is None)
+    num_rounds = world.state.num_rounds
+    world.crash_service()
+    world.crash(world.host.peer)
+    world.take_over(BEN)
+    world.start(CLEO)
+    await world.until(lambda: world.state.num_rounds > num_rounds + 2)
+    world.crash_service()
+    world.start_service()
+    await world.until_rounds(1)
+    await bring_anna_back(world)
+    assert kept_rounds(world) == [num_rounds]
+
+
+@on_virtual_time
+async def test_a_copy_outlasts_the_record_of_its_term(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lineage, "MAX_EARLIER_TERMS", 3)
+    world = await start_run(ANNA)
+    backup = world.backup()
+    await world.until_rounds(3)
+    num_rounds = await restore_without_anna(world, backup)
+    await bring_anna_back(world)
+    for _ in range(6):
+        world.crash_service()
+        world.start_service()
+        await world.until_rounds(2)
+    assert kept_rounds(world) == [num_rounds]
+
+
+@on_virtual_time
+async def test_a_false_claim_does_not_hide_a_copy() -> None:
+    world = await start_run(ANNA)
+    backup = world.backup()
+    await world.until_rounds(3)
+    num_rounds = await restore_without_anna(world, backup)
+    await bring_anna_back(world)
+    world.start(CLEO, is_trusted=False)
+    heartbeats = world.agent(CLEO).heartbeats
+    counters = heartbeats.counters
+    heartbeats.counters = lambda: replace(counters(), rescued_round=999_999)
+    await world.until(lambda: CLEO in warnings_of(world)["lost_rounds"])
+    assert warnings_of(world)["lost_rounds"].endswith(f"--take-over round-{num_rounds}")
 
 
 @on_virtual_time

@@ -56,6 +56,7 @@ class SimTrainer:
         keeps_ledgers: Otherwise they stay empty, which saves time and memory with large models.
         step_s: The duration of its further steps.
         drift: Each step also adds this to every weight.
+        num_overflow_reports: See `TrainerTotals`.
         expert_tokens_per_step: Less than `TOKENS_PER_STEP` if a router splits the tokens.
     """
 
@@ -72,6 +73,7 @@ class SimTrainer:
         self.ledgers = {f: Ledger(values_N.double()) for f, values_N in self.values.items()}
         self.keeps_ledgers = True
         self.drift = 0.0
+        self.num_overflow_reports = 0
         self.expert_tokens_per_step = TOKENS_PER_STEP
         self.num_steps = 0
         self.pace = Pace()
@@ -125,6 +127,7 @@ class SimTrainer:
             num_steps=self.num_steps,
             num_tokens=TOKENS_PER_STEP * self.num_steps,
             loss=1.0,
+            num_overflow_reports=self.num_overflow_reports,
             tokens_per_s=TOKENS_PER_STEP / self.step_s if self.num_steps else 0.0,
         )
 

@@ -67,6 +67,7 @@ class HeartbeatSender:
             progress_bytes=self._replica.fetcher.progress_bytes if view.is_host else 0,
             data_size=None if self._sender is None else self._sender.data_size,
             delivered=self._inboxes.delivered(),
+            trained=self._inboxes.trained(),
         )
         self._session.send(heartbeat)
 

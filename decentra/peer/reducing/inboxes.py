@@ -76,6 +76,10 @@ class Inboxes(ABC):
         """Returns the trainers whose slices of the open round are stored."""
         return ()
 
+    def trained(self) -> tuple[PeerId, ...]:
+        """Returns the trainers in `delivered` whose slices are not empty."""
+        return ()
+
     def _counts(self, sender: PeerId, header: DeltaHeader) -> bool:
         view = self._view
         return validation.delta_counts(

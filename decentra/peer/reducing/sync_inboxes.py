@@ -121,6 +121,10 @@ class SyncInboxes(Inboxes):
     def delivered(self) -> tuple[PeerId, ...]:
         return tuple(self._delivered_slices())
 
+    def trained(self) -> tuple[PeerId, ...]:
+        slices = self._delivered_slices().values()
+        return tuple(each.peer for each in slices if each.deltas[0].header.trained_fraction)
+
     def _delivered_slices(self) -> dict[PeerId, StoredSlice]:
         slices = {}
         for name, stored in self._stored.items():

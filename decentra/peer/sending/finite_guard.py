@@ -2,7 +2,7 @@
 
 The cause may be this peer's device or data, but also the run's weights or learning rate. The peer
 therefore pauses instead of exiting, and retries after a rollback or when a new training stage
-starts. It exits only if another peer produces finite values from the same weights.
+starts. It exits only if other peers produce finite values from the same weights.
 """
 
 from __future__ import annotations
@@ -110,26 +110,32 @@ class FiniteGuard:
         self._session.is_heartbeat_due.set()
 
     def _are_others_finite(self) -> bool:
-        if self._session.view.state.manifest.is_sync:
-            return self._have_others_trained_slices()
+        """Returns whether at least as many peers stay finite as have paused.
+
+        A single peer that only claims to train therefore cannot make several others exit.
+        """
+        view = self._session.view
+        others = [peer for peer in view.peers.values() if peer.is_live and peer.peer != view.me]
+        num_paused = 1 + sum(peer.counters.is_non_finite for peer in others)
+        is_sync = view.state.manifest.is_sync
+        num_finite = self._count_trained_slices() if is_sync else self._count_delta_senders()
+        return num_finite >= num_paused
+
+    def _count_delta_senders(self) -> int:
+        """Returns how many other peers have had new deltas merged since this peer paused."""
         for peer, delta in self._newest_deltas().items():
             self._seen_deltas[peer].add(delta)
-        return any(len(deltas) > NUM_NEW_DELTAS for deltas in self._seen_deltas.values())
+        return sum(len(deltas) > NUM_NEW_DELTAS for deltas in self._seen_deltas.values())
 
-    def _have_others_trained_slices(self) -> bool:
-        """Returns whether another peer has completed the round that this peer could not train.
+    def _count_trained_slices(self) -> int:
+        """Returns how many other peers have completed the round that this peer could not train.
 
         Empty deltas are ignored, because a peer with non-finite values sends them before it pauses.
         """
         view = self._session.view
-        state = view.state
-        has_advanced = state.num_rounds > self._paused_at_round
-        others = set(state.participants if has_advanced else view.swarm.clock.delivered)
-        others.discard(view.peer(view.me).name)
-        if state.closed_rounds:
-            kept = zip(state.participants, state.closed_rounds[-1].kept, strict=False)
-            others &= {name for name, fraction in kept if fraction}
-        return bool(others)
+        if view.state.num_rounds > self._paused_at_round:
+            return sum(map(bool, view.state.closed_rounds[-1].kept))
+        return view.swarm.clock.num_trained
 
     def _newest_deltas(self) -> dict[PeerId, tuple[int, str]]:
         """Returns the sequence number and the process of each other peer's newest merged delta."""

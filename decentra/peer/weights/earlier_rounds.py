@@ -170,7 +170,7 @@ class EarlierRounds:
         if index is None or any(each.point.round == point.round for each in self.checkpoints):
             return
         digest = await self._ports.compute(_store_and_pin, self._ports.blobs, index)
-        checkpoint = RoundCheckpoint(point, digest)
+        checkpoint = RoundCheckpoint(point, digest, self._state.last_commit)
         self._weights.checkpoints[checkpoint] = index
         if self._recent.get(point.round) != point:  # rolled back in the meantime
             self._void.add(checkpoint)

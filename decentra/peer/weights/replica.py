@@ -246,11 +246,8 @@ class Replica:
             "this peer loads the run's weights, and keeps or repeats its unmerged work"
         )
         self._ports.events.emit("log-lost", reason=reason)
-        # No backup is needed if the organiser moved the run to a new host whose history is at least
-        # as long as this peer's.
-        is_take_over = snapshot.term.host != state.term.host
-        is_superseded = is_take_over and snapshot.num_commits >= state.num_commits
-        if self.has_weights and not (is_superseded or self._view.is_host):
+        is_abandoned = snapshot.abandoned_commit.includes(state.last_commit)
+        if self.has_weights and not (is_abandoned or self._view.is_host):
             entries = self._view.signed_log.tail
             self.rescue.schedule(ReplicaState(entries, (), (), self.earlier_rounds.recent))
         return True

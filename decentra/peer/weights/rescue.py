@@ -76,13 +76,15 @@ class Rescue:
         """Writes a copy if it is among those with the most rounds, and deletes any others."""
         found = await self.ports.compute(self.ports.rescued.find)
         others = [other for other in found if other.num_rounds != copy.num_rounds]
+        for replaced in set(found) - {copy, *others}:
+            self._report_eviction(replaced, "they are replaced by newer weights of the same round")
         ranked = sorted([copy, *others], key=lambda each: each.num_rounds, reverse=True)
         if copy in ranked[:MAX_COPIES]:
             await self.ports.compute(_write_copy, self.ports, copy, saved)
             self._report(copy)
         for evicted in ranked[MAX_COPIES:]:
             await self.ports.compute(self.ports.rescued.delete, evicted)
-            self._report_eviction(evicted)
+            self._report_eviction(evicted, f"this peer keeps {MAX_COPIES} copies with more rounds")
         self.copies = ranked[:MAX_COPIES]
 
     async def load(self) -> None:
@@ -93,9 +95,11 @@ class Rescue:
 
     async def delete_recovered(self) -> None:
         """Deletes the copies that the run has continued from. The weights must be up to date."""
-        for copy in [each for each in self.copies if self.state.includes_commit(each.commit)]:
-            await self.ports.compute(self.ports.rescued.delete, copy)
-            self.copies = [other for other in self.copies if other != copy]
+        for copy in self.copies:
+            # `includes_commit` would also accept any commit that is older than the recorded terms.
+            if any(last.includes(copy.commit) for last in self.state.last_commits):
+                await self.ports.compute(self.ports.rescued.delete, copy)
+                self.copies = [other for other in self.copies if other != copy]
 
     async def forget_deleted(self) -> None:
         """Stops reporting the copies that the user has deleted."""
@@ -114,10 +118,10 @@ class Rescue:
         )
         self.ports.events.emit("weights-rescued", reason=reason, round=copy.num_rounds)
 
-    def _report_eviction(self, copy: RescuedCopy) -> None:
+    def _report_eviction(self, copy: RescuedCopy, cause: str) -> None:
         reason = (
             f"the weights of round {copy.num_rounds}, which the host does not have, are discarded, "
-            f"because this peer already keeps {MAX_COPIES} copies with more rounds"
+            f"because {cause}"
         )
         self.ports.events.emit("weights-rescued", reason=reason, round=copy.num_rounds)
 

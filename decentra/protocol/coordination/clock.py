@@ -96,6 +96,7 @@ class Clock:
             time_left_s=self._time_left_s(),
             awaited=tuple(participant.name for participant in awaited),
             delivered=tuple(self.state.members[peer].name for peer in self._delivered()),
+            num_trained=sum(map(self._has_trained, self._delivered())),
             waits_for=self._describe_wait(awaited, now),
             is_held_up=is_held_up,
             is_notable=is_held_up or (bool(awaited) and self._waited_minutes(now) > 0),
@@ -128,6 +129,9 @@ class Clock:
         if host is None or not host.delivered or host.position < state.last_move:
             return []
         return [peer for peer in host.delivered if peer in state.members]
+
+    def _has_trained(self, peer: PeerId) -> bool:
+        return peer in self.membership.peers[self.state.host].trained
 
     def _record_of(self, participant: log.Participant) -> PeerRecord | None:
         member = self.state.member_named(participant.name)

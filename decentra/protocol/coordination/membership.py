@@ -36,6 +36,7 @@ class PeerRecord(PeerView):
         stuck_weights: See `Heartbeat`.
         progress_bytes: See `Heartbeat`.
         delivered: See `Heartbeat`.
+        trained: See `Heartbeat`.
         may_enrol: Whether the peer has not yet declared its data size to an open round since it
             connected.
     """
@@ -50,6 +51,7 @@ class PeerRecord(PeerView):
     stuck_weights: tuple[tuple[FragmentId, Digest], ...] = ()
     progress_bytes: int = 0
     delivered: tuple[PeerId, ...] = ()
+    trained: tuple[PeerId, ...] = ()
     may_enrol: bool = False
 
     @property
@@ -204,6 +206,7 @@ class Membership:
             stuck_weights=heartbeat.stuck_weights if peer == self.state.host else (),
             progress_bytes=heartbeat.progress_bytes,
             delivered=heartbeat.delivered if peer == self.state.host else (),
+            trained=heartbeat.trained,
             may_enrol=before.may_enrol and not (heartbeat.data_size and self.state.open_round),
         )
         self._put(after, is_news=_affects_plan(before, after))
