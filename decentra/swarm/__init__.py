@@ -1,1 +1,1 @@
-"""The public API, which lives in the trainer's process. It has no thread and no network code."""
+"""The public training API. It runs in the trainer process and has no threads or network code."""

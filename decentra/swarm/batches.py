@@ -1,7 +1,8 @@
-"""Reads a user's loader from the step at which a synchronous run needs this peer.
+"""Iterates over a user's data loader, starting at the step where a synchronous run resumes.
 
-That takes an order which a restarted process can repeat. The loop's own random generators are never
-seeded or restored for it: with differential privacy, noise that is used twice can be subtracted.
+Resuming requires a data order that a restarted process can reproduce. The loop's own random number
+generators are never seeded or restored for this purpose. With differential privacy, that would
+repeat the noise, and an attacker could subtract it.
 """
 
 from __future__ import annotations
@@ -20,17 +21,20 @@ from decentra.swarm.counting import length_of
 
 Item = TypeVar("Item")
 
-NUM_SEEDS = 1 << 64  # that torch accepts
-MAX_BATCHES_PER_STEP = 2048  # more than a loop accumulates, but not than a warm-up has
-NUM_COMPARED_STEPS = 4  # overflows also add batches to a step, but not to each alike
+NUM_SEEDS = 1 << 64  # the number of seeds that torch accepts
+MAX_BATCHES_PER_STEP = 2048  # exceeds typical gradient accumulation, but a warm-up may be longer
+NUM_COMPARED_STEPS = 4  # overflows also add batches, but not equally to consecutive steps
 NO_STEP_ADVICE = (
-    "If gradients overflow in fp16, train in bf16 or fp32. Otherwise give Swarm the optimizer, or "
-    "call swarm.step()"
+    "If gradients overflow in fp16, train in bf16 or fp32. Otherwise pass the optimizer to Swarm, "
+    "or call swarm.step()"
 )
 
 
 def sampler_owner(loader: object) -> Any:
-    """Returns the part of a `DataLoader` whose `sampler` orders the rows, or else the loader."""
+    """Returns the innermost batch sampler of a `DataLoader`, or the loader if it has none.
+
+    The `sampler` attribute of the returned object determines the order of the examples.
+    """
     owner: Any = loader
     while getattr(owner, "batch_sampler", None) is not None:  # accelerate nests them
         owner = owner.batch_sampler
@@ -38,20 +42,21 @@ def sampler_owner(loader: object) -> Any:
 
 
 def takes_generator(sampler: object) -> bool:
-    """Returns whether a sampler draws its order from a `generator` attribute, as torch's do."""
+    """Returns whether a sampler shuffles with a `generator` attribute, like torch's samplers."""
     return isinstance(getattr(sampler, "generator", False), torch.Generator | None)
 
 
 def begin_epoch(
     items: Iterable[Item], sampler: Any, epoch: int, seed: int | None
 ) -> Iterator[Item]:
-    """Returns a pass through a loader or a sampler, in an order that follows from the epoch.
+    """Returns an iterator over a loader or sampler, in an order determined by the epoch and seed.
 
     Args:
         items: The loader, or the sampler itself.
-        sampler: If it shuffles and has no `set_epoch`, it borrows a generator to draw the order.
-        epoch: Counts from 0.
-        seed: For that generator. With None, the sampler shuffles as it does by itself.
+        sampler: The sampler. If it shuffles and has no `set_epoch`, its generator is temporarily
+            replaced with a seeded one.
+        epoch: The zero-based epoch.
+        seed: The base seed of the temporary generator. If None, the generator is not replaced.
     """
     for part in (items, sampler):
         if hasattr(part, "set_epoch"):
@@ -62,14 +67,14 @@ def begin_epoch(
     sampler.generator = torch.Generator().manual_seed((seed + epoch) % NUM_SEEDS)
     try:
         iterator = iter(items)
-        first_items = list(islice(iterator, 1))  # the sampler draws its order only now
+        first_items = list(islice(iterator, 1))  # samplers shuffle lazily, on the first item
     finally:
         sampler.generator = own_generator
     return chain(first_items, iterator)
 
 
 def shuffling_seed(loader: object, peer_seed: int, rank: int) -> int:
-    """Returns the seed of a loader's orders: that of its own generator, or else the peer's."""
+    """Returns the shuffling seed: the loader's own generator seed, or one based on `peer_seed`."""
     owner = sampler_owner(loader)
     is_split_among_ranks = hasattr(getattr(loader, "batch_sampler", None), "batch_sampler")
     if is_split_among_ranks:
@@ -81,13 +86,14 @@ def shuffling_seed(loader: object, peer_seed: int, rank: int) -> int:
 
 
 class BatchCursor:
-    """A place in the passes of a loop, each of which may have a loader of its own.
+    """A position in a loop's sequence of passes over the data. Each pass may use another loader.
 
     Attributes:
-        epoch: The passes before the present one.
-        num_earlier: The batches of those passes.
-        index: The batches from the start of the present pass to the place, which may be beyond it.
-        step_offset: The `Pace.step_offset` that the place belongs to.
+        epoch: The number of passes before the current one.
+        num_earlier: The total number of batches in the earlier passes.
+        index: The position in batches, relative to the start of the current pass. It may lie beyond
+            the end of that pass.
+        step_offset: The `Pace.step_offset` for which the position is valid.
     """
 
     def __init__(self) -> None:
@@ -97,20 +103,20 @@ class BatchCursor:
         self.step_offset = 0
         self._loader: Iterable[Any] = ()
         self._num_loaders = 0
-        self._num_read = 0  # in the present pass
+        self._num_read = 0  # batches read in the current pass
 
     @property
     def position(self) -> int:
-        """The number of batches from the start of the first pass to the place."""
+        """The position in batches, relative to the start of the first pass."""
         return self.num_earlier + self.index
 
     @property
     def pass_batches(self) -> int | None:
-        """The length of a pass, if the loader says it or one has ended."""
+        """The batches per pass, or None if the loader has no length and no pass has ended yet."""
         return length_of(self._loader) or (self.num_earlier // self.epoch if self.epoch else None)
 
     def open(self, loader: Iterable[Any]) -> None:
-        """Goes on in the same loader, or begins a pass through another one."""
+        """Sets the loader. A new pass starts if the loader has changed or has been read fully."""
         is_same = loader is self._loader
         if self._num_read and (not is_same or self._num_read == length_of(loader)):
             self._end_pass()
@@ -118,24 +124,25 @@ class BatchCursor:
         self._loader = loader
 
     def seek(self, num_batches: int) -> None:
-        """Moves behind this many batches, counted from the start of the first pass.
+        """Sets the position to `num_batches`, relative to the start of the first pass.
 
         Raises:
-            ConfigError: That place has been left behind for good.
+            ConfigError: The position has already been passed, and the loader cannot be rewound.
         """
         is_in_earlier_pass = num_batches < self.num_earlier
         is_read = num_batches < self.num_earlier + self._num_read
         is_consumed = is_read and isinstance(self._loader, Iterator)
         if is_consumed or (is_in_earlier_pass and self._num_loaders > 1):
             raise ConfigError(
-                f"the run has gone back to this peer's batch {num_batches}. A loop with several "
-                "loaders or an iterator cannot: start the script again, and it goes on there"
+                f"the run has gone back to this peer's batch {num_batches}, but a loop over "
+                "several loaders or an iterator cannot rewind: start the script again to resume "
+                "at that batch"
             )
         if not isinstance(self._loader, DataLoader | Sequence):
             warnings.warn(
-                f"this peer goes on at batch {num_batches} of a {type(self._loader).__name__}. If "
-                "that shuffles anew in each process, rows are lost; give swarm.batches the "
-                "DataLoader itself, and wrap its result",
+                f"this peer resumes at batch {num_batches} of a {type(self._loader).__name__}. If "
+                "its order differs after a restart, some examples are never trained on. Pass the "
+                "DataLoader itself to swarm.batches, and wrap the returned iterator instead",
                 stacklevel=6,
             )
         if is_in_earlier_pass:
@@ -145,7 +152,10 @@ class BatchCursor:
         self.index = num_batches - self.num_earlier
 
     def rest_of_pass(self, seed: int | None) -> Iterator[Any]:
-        """Yields this pass from the place on, and moves the place. `seed` is for `begin_epoch`."""
+        """Yields the remaining batches of the current pass, advancing the position.
+
+        `seed` is passed to `begin_epoch`.
+        """
         length = length_of(self._loader)
         batches: Iterable[Any] = ()
         if isinstance(self._loader, Iterator):
@@ -171,11 +181,12 @@ class BatchCursor:
 
 
 class StepWatch:
-    """Compares the batches that a loop draws for each step with the number that it has declared.
+    """Checks that a loop consumes the declared number of batches per step.
 
     Args:
-        batches_per_step: The declared number.
-        num_pending: The batches that an earlier call has yielded since the last step.
+        batches_per_step: The declared number of batches per step.
+        num_pending: The number of batches that an earlier `Swarm.batches` call has yielded since
+            the last step.
     """
 
     def __init__(self, batches_per_step: int, num_pending: int) -> None:
@@ -184,27 +195,30 @@ class StepWatch:
         self._recent_counts: deque[int] = deque(maxlen=NUM_COMPARED_STEPS)
 
     def end_step(self, *, is_sync: bool) -> None:
-        """Resets `num_pending`, and warns if the step contradicts the declaration."""
+        """Resets `num_pending`, and warns if the step did not consume the declared batches."""
         counts = self._recent_counts
         counts.append(self.num_pending)
         self.num_pending = 0
         is_steady = counts.count(counts[-1]) == NUM_COMPARED_STEPS
         if not counts[-1]:
             warnings.warn(
-                "the loop has made a step without a new batch from swarm.batches, and each step "
-                "counts. For several updates on a batch, write Swarm(invite, model, [optimizer]) "
-                "and call swarm.step() after the last. To prefetch, do so inside the loader",
+                "the loop has made a step without a new batch from swarm.batches, and Swarm counts "
+                "every step. For several updates per batch, use Swarm(invite, model, [optimizer]) "
+                "and call swarm.step() after the last update. Prefetch only inside the loader",
                 stacklevel=2,
             )
         elif is_sync and is_steady and counts[-1] != self.batches_per_step:
             warnings.warn(
-                f"this loop takes {counts[-1]} batches for a step. To find its rows after missed "
-                f"rounds it needs swarm.batches(..., batches_per_step={counts[-1]})",
+                f"this loop consumes {counts[-1]} batches per step. To resume at the right batch "
+                f"after missed rounds, use swarm.batches(..., batches_per_step={counts[-1]})",
                 stacklevel=2,
             )
 
     def check_progress(self, pass_batches: int | None) -> None:
-        """Raises TrainingError if a whole pass has no step. Warns if its length is unknown."""
+        """Raises TrainingError if more than a full pass, and too many batches, led to no step.
+
+        If the length of a pass is unknown, it warns instead.
+        """
         limit = self.batches_per_step + MAX_BATCHES_PER_STEP
         if pass_batches is None and self.num_pending == limit:
             warnings.warn(

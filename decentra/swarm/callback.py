@@ -1,8 +1,9 @@
-"""`decentra.SwarmCallback`: lets a `Trainer` of transformers or TRL take part in a run.
+"""`decentra.SwarmCallback`, which connects a transformers or TRL `Trainer` to a run.
 
-A `Trainer` misses validated rounds if it chooses its own best checkpoint, has several
-`eval_dataset`s, or has one step in a round. It cannot resume inside a stream, nor load its own
-checkpoints into an MoE from `fetch_run`; joining again brings the run's weights.
+A `Trainer` does not report a loss for every validation round if it selects its own best checkpoint,
+has several `eval_dataset`s, or makes only one step per round. It cannot resume in the middle of a
+streaming dataset. It also cannot load its own checkpoints into an MoE from `fetch_run`, but joining
+again loads the run's weights.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ if TYPE_CHECKING:
 
 INITIAL_LOSS_SCALE = 2.0**16  # the default of `torch.amp.GradScaler`
 
-# A run counts these itself. The learning rate comes from the optimizer, after every step.
+# Log entries that are not forwarded, because the run tracks these quantities itself. The learning
+# rate is read from the optimizer after every step.
 _BOOKKEEPING = re.compile(
     r"epoch|learning_rate|total_flos|train_loss|(eval_|train_)?(num_tokens|runtime)"
     r"|.*_(samples|steps)_per_second|eval_model_preparation_time"
@@ -41,19 +43,20 @@ _BOOKKEEPING = re.compile(
 
 
 class _RunMoved(ConfigError):
-    """The run needs another step of this peer than the one that its `Trainer` is about to make."""
+    """Raised when the run expects a different step from the one the `Trainer` is about to make."""
 
 
 @dataclass(frozen=True)
 class Evaluator:
-    """Measures the present weights of a language model. `train.evaluation` makes one.
+    """Functions that evaluate a language model's current weights. Created by `train.evaluation`.
 
     Attributes:
         held_out_loss: Returns the loss on the held-out rows, or None if there are none.
-        general_loss: Returns the loss on a general text, or None if there is nothing to forget.
+        general_loss: Returns the loss on general text, or None if the model is not pretrained.
         num_held_out_rows: The number of held-out rows.
-        has_base_weights: The model is the base model before it joins, as with a new adapter.
-        num_frozen_bits: The precision of the frozen weights in these losses, if it is known.
+        has_base_weights: Whether the model equals the base model before it joins the run, as it
+            does with a new adapter.
+        num_frozen_bits: The precision of the frozen weights during evaluation, if known.
     """
 
     held_out_loss: Callable[[], float | None]
@@ -70,48 +73,53 @@ class SwarmCallback(TrainerCallback):
     Trainer(..., callbacks=[decentra.SwarmCallback(INVITE)]).train()
     ```
 
-    In a sync run each round takes a slice of its steps, so all trainers end together.
-    Training stops when the run is over. The last evaluation and the last checkpoint have the run's
-    weights. With `load_best_model_at_end`, the trainer ends with its own best checkpoint instead.
+    A synchronous run divides each trainer's steps evenly among its rounds, so all trainers finish
+    together. Training stops when the run ends. The final evaluation and the final checkpoint use
+    the run's weights. With `load_best_model_at_end`, the trainer ends with its own best checkpoint
+    instead.
 
-    In a synchronous run, a restarted trainer goes on with the rows and the learning rate of the
-    run's step, with or without a checkpoint. `train` also follows an excuse or a rollback.
+    In a synchronous run, a restarted trainer resumes at the run's current step, with the matching
+    data position and learning rate. It does not need a checkpoint for this. Use the `train` method
+    to also resume automatically after `decentra excuse` or `decentra rollback`.
 
-    With `do_eval`, the trainer evaluates the run's weights now and then, and `decentra status`
-    shows their progress. With its own `eval_strategy` it does so only in a sync run, and only
-    without a `metric_for_best_model`. Peers draw their data in different orders, unless the script
-    sets a seed.
+    With `do_eval`, the trainer periodically evaluates the run's weights, and `decentra status`
+    shows the losses. If you set an `eval_strategy`, these extra evaluations happen only in a
+    synchronous run, and only if `metric_for_best_model` is not set.
+
+    Each peer shuffles its data differently, unless the script sets a seed.
 
     Args:
-        invite: The invite that `decentra host` printed, or a file with it.
-        **options: Keyword arguments of `Swarm`.
+        invite: The invite printed by `decentra host`, or the path of a file that contains it.
+        **options: Keyword arguments for `Swarm`.
 
     Attributes:
-        swarm: The `Swarm`, from the beginning of the training on. `swarm.reason` says why it ended.
+        swarm: The `Swarm`, or None before training begins. `swarm.reason` explains why it ended.
     """
 
     def __init__(self, invite: str | Path, **options: Any) -> None:
         self.swarm: TrainerSwarm | None = None
-        self.evaluator: Evaluator | None = None  # the recipe's, which also measures forgetting
+        self.evaluator: Evaluator | None = None  # set by the recipe; also measures forgetting
         self._invite = invite
         self._options = options
         self._stop_reason = ""
-        self._evaluation = ExitStack()  # while it is open, the model holds the run's weights
+        self._evaluation = ExitStack()  # open while the model holds the run's weights
         self._evaluated_weights: Literal["first", "newest", "last"] | None = None
         self._has_tried_base = False
-        self._first_step: int | None = None  # in the run, if this callback has placed the trainer
+        self._first_step: int | None = None  # the step that the trainer was fast-forwarded to
 
     def train(self, trainer: Trainer, **arguments: Any) -> Any:
-        """Calls `trainer.train`, and again whenever the run moves this peer to another step.
+        """Calls `trainer.train`, and calls it again whenever this peer must resume at another step.
 
-        That happens in a synchronous run after an excuse, a rollback or the loss of the sidecar.
+        This happens in a synchronous run after the peer was excused, the run was rolled back, or
+        the sidecar was restarted.
 
         Args:
-            trainer: It has this callback.
-            **arguments: Those of `trainer.train`. Only the first call resumes from a checkpoint.
+            trainer: A `Trainer` that has this callback.
+            **arguments: Keyword arguments for `trainer.train`. `resume_from_checkpoint` applies
+                only to the first call.
 
         Returns:
-            The result of the last call.
+            The result of the last `trainer.train` call.
         """
         while True:
             try:
@@ -120,7 +128,7 @@ class SwarmCallback(TrainerCallback):
                 arguments.pop("resume_from_checkpoint", None)
 
     def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
-        """Ends the training as `Swarm.stop` does. It may be called before the training begins."""
+        """Ends training like `Swarm.stop`. It can be called before training begins."""
         self._stop_reason = reason
         if self.swarm is not None:
             self.swarm.stop(reason)
@@ -130,8 +138,8 @@ class SwarmCallback(TrainerCallback):
     ) -> None:
         if getattr(args, "sync_ref_model", False):
             warnings.warn(
-                "with sync_ref_model each peer moves its own reference model, and one that joins "
-                "late begins with another than the others have: leave it out in a run",
+                "with sync_ref_model, each peer updates its own reference model, so a peer that "
+                "joins late has a different reference from the others: disable sync_ref_model",
                 stacklevel=2,
             )
         has_trained = self.swarm is not None or state.global_step > 0
@@ -175,23 +183,23 @@ class SwarmCallback(TrainerCallback):
     ) -> None:
         swarm = self.swarm
         assert swarm is not None
-        if getattr(kwargs["optimizer"], "step_was_skipped", False):  # then no hook was called
+        if getattr(kwargs["optimizer"], "step_was_skipped", False):  # the step hook did not run
             swarm.skip_step()
         scaler = getattr(kwargs["optimizer"], "scaler", None)
         if swarm.is_retrying and scaler is not None:
-            scaler.update(INITIAL_LOSS_SCALE)  # Otherwise gradients would now underflow.
-        self._check_step(swarm)  # a trainer at its last step would otherwise end
+            scaler.update(INITIAL_LOSS_SCALE)  # gradients would underflow at the reduced scale
+        self._check_step(swarm)  # after its last step, the trainer would exit without this check
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over
         if length_of(kwargs["train_dataloader"]) is not None:  # a stream has no epochs
             if self._first_step is None:
                 swarm.figures.update(epochs=state.epoch)
-            else:  # the Trainer does not know of the skipped rows
+            else:  # the Trainer's epoch count does not include the skipped rows
                 epoch_steps = steps_per_epoch(args, kwargs["train_dataloader"])
                 state.epoch = state.global_step / epoch_steps
                 swarm.report_epochs(epoch_steps)
         if swarm.result and args.do_eval and state.global_step == state.max_steps:
-            swarm.finish()  # the last round of slices has closed inside this step
+            swarm.finish()  # the run's last round completed during this step
             self._evaluated_weights = "last"
         elif _wants_evaluation(args, swarm, is_last_step=is_last_step):
             if args.do_eval:
@@ -199,7 +207,7 @@ class SwarmCallback(TrainerCallback):
             elif self.evaluator is not None:
                 self._evaluate_forgetting(swarm)
         if self._evaluated_weights is not None:
-            control.should_evaluate = True  # `on_evaluate` finishes, if this step is the last
+            control.should_evaluate = True  # after the last step, `on_evaluate` calls `finish`
         elif control.should_training_stop:
             swarm.finish()
 
@@ -223,7 +231,7 @@ class SwarmCallback(TrainerCallback):
     def on_save(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        # An `EarlyStoppingCallback` behind this callback sets the flag after `on_evaluate`.
+        # An `EarlyStoppingCallback` later in the list sets the flag after our `on_evaluate`.
         if self.swarm is not None and control.should_training_stop:
             self.swarm.finish()
 
@@ -234,7 +242,7 @@ class SwarmCallback(TrainerCallback):
         is_own = args.eval_strategy != "no" and self._evaluated_weights is None
         if "eval_loss" in metrics and not is_own:
             if self._evaluated_weights not in ("newest", "last"):
-                return  # it may be the base model's
+                return  # this may be the base model's loss
             del metrics["eval_loss"]  # `on_evaluate` reports it as the held-out loss
         if self.swarm is not None:
             self.swarm.log(metrics)
@@ -243,33 +251,37 @@ class SwarmCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         assert self.swarm is not None
-        if args.load_best_model_at_end:  # the trainer has loaded it already
+        if args.load_best_model_at_end:  # keep the best checkpoint, which is already loaded
             self.swarm.leave()
         else:
             self.swarm.finish()
 
     def _check_step(self, swarm: TrainerSwarm) -> None:
-        """A `Trainer` reads ahead and counts its epochs, so it can be moved only as it begins."""
+        """Leaves the run and raises `_RunMoved` if the trainer is not at the run's next step.
+
+        A `Trainer` prefetches batches and counts epochs itself, so its position can be changed only
+        at the start of `train`.
+        """
         if self._first_step is None or swarm.is_over:
             return
         own_step = self._first_step + swarm.num_steps
         if swarm.next_step != own_step:
             swarm.leave()
             raise _RunMoved(
-                f"the run now needs this peer's step {swarm.next_step}, and the Trainer is at step "
-                f"{own_step}. Start the script again, and it goes on there. To have that done "
-                "for you, write callback.train(trainer) instead of trainer.train()"
+                f"the run expects this peer's step {swarm.next_step}, but the Trainer is at step "
+                f"{own_step}. Restart the script to resume at the expected step. To resume "
+                "automatically, use callback.train(trainer) instead of trainer.train()"
             )
 
     def _prepare_evaluation(
         self, swarm: TrainerSwarm, model: Model, args: TrainingArguments
     ) -> None:
-        """Gives the model the weights to evaluate until `on_evaluate`, unless the run is over."""
+        """Swaps in the weights to evaluate until `on_evaluate`, unless the run is over."""
         lacks_initial_loss = swarm.evaluations.initial_loss is None and not self._has_tried_base
         can_show_base = hasattr(model, "disable_adapter") and self.evaluator is None
-        can_show_base &= args.eval_strategy == "no"  # else it would spoil the script's own curve
+        can_show_base &= args.eval_strategy == "no"  # keep the script's own loss curve intact
         if lacks_initial_loss and can_show_base and not swarm.is_over:
-            # This is outside the schedule, so the run's weights follow after the next step.
+            # This bypasses the schedule, so the run's weights are evaluated after the next step.
             self._has_tried_base = True
             self._evaluation.enter_context(_without_adapter(model))
             self._evaluated_weights = "first"
@@ -288,7 +300,11 @@ class SwarmCallback(TrainerCallback):
 
 
 def _wants_evaluation(args: TrainingArguments, swarm: TrainerSwarm, *, is_last_step: bool) -> bool:
-    """A script with evaluations of its own gets only those that choose a sync run's result."""
+    """Returns whether the callback should trigger an evaluation after this step.
+
+    If the script has its own `eval_strategy`, the callback adds only the evaluations that a sync
+    run needs to select its final model.
+    """
     if args.eval_strategy == "no":
         return is_last_step or swarm.evaluations.is_due
     compares_its_own = args.metric_for_best_model is not None  # as early stopping does
@@ -302,7 +318,10 @@ def _is_metric(name: str, value: object) -> bool:
 def _join_and_evaluate_base(
     swarm: TrainerSwarm, evaluator: Evaluator, *, has_trained: bool
 ) -> None:
-    """A peer that joins late to train all weights never has the base model, and skips it."""
+    """Joins the run, and evaluates the base model if its weights are available.
+
+    In full-parameter training, a peer that joins late never has the base weights.
+    """
 
     def evaluate_base() -> None:
         with activity.step("evaluating the base model"):
@@ -323,7 +342,10 @@ def _join_and_evaluate_base(
 
 
 def _validate_if_due(swarm: TrainerSwarm, evaluator: Evaluator) -> None:
-    """A peer may join at a validated round, which its first step can already end."""
+    """Evaluates the run's weights if a sync run is validating the current round.
+
+    This must happen before the peer's first step, because that step may complete the round.
+    """
     if swarm.is_sync and swarm.evaluations.is_due:
         with swarm.evaluations.run_weights() as has_run_weights:
             if has_run_weights:
@@ -331,9 +353,9 @@ def _validate_if_due(swarm: TrainerSwarm, evaluator: Evaluator) -> None:
 
 
 def _vary_order(args: TrainingArguments, loader: Any, peer_seed: int) -> None:
-    """Gives this peer its own order of the data, unless the script has a seed.
+    """Makes the data order specific to this peer, unless the script sets a seed.
 
-    It changes only the sampler that the `Trainer` has made. torch's generator is the script's own.
+    Only the `Trainer`'s sampler is modified. torch's global generator is left to the script.
     """
     default_seed = next(field.default for field in fields(args) if field.name == "seed")
     if args.seed != default_seed or args.data_seed is not None:
@@ -342,14 +364,14 @@ def _vary_order(args: TrainingArguments, loader: Any, peer_seed: int) -> None:
     generator = getattr(sampler, "generator", None)
     if hasattr(sampler, "initial_seed"):
         sampler.initial_seed += peer_seed
-    elif generator is not None and getattr(sampler, "seed", None) == args.seed:  # GRPOTrainer's
+    elif generator is not None and getattr(sampler, "seed", None) == args.seed:  # GRPOTrainer
         sampler.seed += peer_seed
         generator.manual_seed(sampler.seed)
 
 
 @contextmanager
 def _without_adapter(model: Model) -> Iterator[None]:
-    """Disables the PEFT adapter, which leaves the weights that the run began with."""
+    """Disables the PEFT adapter inside the context, so that the model acts as the base model."""
     trained = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     with model.disable_adapter():  # type: ignore[operator]
         yield

@@ -1,4 +1,4 @@
-"""Counts a trainer's steps and tokens. Its deltas are weighted by one of the two."""
+"""Counts a trainer's steps and tokens. Sync runs weight deltas by steps, async runs by tokens."""
 
 from __future__ import annotations
 
@@ -8,17 +8,20 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-# Each overflow halves the loss scale, which begins at 2**16. Far below 1, no scale will help.
+# Each overflow halves the loss scale, which starts at 2**16. Once the scale is far below 1,
+# reducing it further does not help.
 MAX_SKIPPED_STEPS = 32
 
 
 class TokenCounter:
-    """A forward pre-hook that counts what a model is given to learn from.
+    """A forward pre-hook that counts the tokens or examples in a model's training inputs.
 
-    An integer input counts by its tokens, without the padding that an `attention_mask` marks. A
-    floating-point input counts by its rows. A forward pass without gradients counts nothing.
+    It measures `input_ids` if present, and otherwise the first non-scalar tensor argument. A
+    floating-point tensor contributes its batch size. Any other tensor contributes its number of
+    elements, excluding padding if there is an `attention_mask` of the same shape. Forward passes
+    with gradients disabled are ignored.
 
-    The hook refers to nothing else, because a copy of the model may include it.
+    The hook holds no references to other objects, because it may be copied along with the model.
     """
 
     def __init__(self) -> None:
@@ -36,7 +39,7 @@ class TokenCounter:
 
 
 def length_of(items: object) -> int | None:
-    """Returns the length of a loader or dataset. For a stream it is None, even if `len` raises."""
+    """Returns the length of a loader or dataset, or None if `len` is unsupported or raises."""
     try:
         return len(items) if isinstance(items, Sized) else None
     except (TypeError, NotImplementedError):
@@ -52,16 +55,16 @@ def _count_tokens(inputs: Tensor, mask: object) -> int:
 
 
 class StepCounter:
-    """The totals of a trainer, over all its ranks.
+    """A trainer's step and token counts, as totals over all ranks.
 
     Attributes:
-        num_steps: Optimizer steps so far.
-        num_tokens: The tokens of these steps.
-        num_skipped_steps: The steps that have overflowed since the last one that counted.
-        num_overflows: All steps that have overflowed.
-        hook: Counts the tokens of the current step.
-        expected_batch_size: Set with Opacus, where the size of a sampled batch is private. Every
-            step then counts this size.
+        num_steps: The number of completed optimizer steps.
+        num_tokens: The number of tokens in the completed steps.
+        num_skipped_steps: The number of overflowed steps since the last completed step.
+        num_overflows: The total number of overflowed steps.
+        hook: The forward pre-hook that counts the tokens of the current step.
+        expected_batch_size: Opacus' expected batch size, or None without Opacus. It replaces the
+            token count of every step, because the actual size of a sampled batch is private.
     """
 
     def __init__(self, expected_batch_size: float | None) -> None:
@@ -73,7 +76,7 @@ class StepCounter:
         self.expected_batch_size = expected_batch_size
 
     def count_step(self, num_ranks: int, num_tokens: int | None = None) -> None:
-        """Adds a step. Without `num_tokens`, each rank is taken to have seen as many as this."""
+        """Counts a step. `num_tokens` defaults to this rank's token count times `num_ranks`."""
         if self.expected_batch_size is not None:
             num_tokens = max(1, round(self.expected_batch_size * num_ranks))
         elif num_tokens is None:
@@ -84,12 +87,12 @@ class StepCounter:
         self.hook.num_tokens = 0
 
     def skip_step(self) -> None:
-        """Forgets the tokens of a step that has overflowed."""
+        """Counts an overflowed step, and discards its token count."""
         self.hook.num_tokens = 0
         self.num_skipped_steps += 1
         self.num_overflows += 1
 
     @property
     def has_exhausted_loss_scale(self) -> bool:
-        """Whether the last step completed a series of `MAX_SKIPPED_STEPS` overflows."""
+        """Whether the last step completed a series of `MAX_SKIPPED_STEPS` consecutive overflows."""
         return self.num_skipped_steps > 0 and self.num_skipped_steps % MAX_SKIPPED_STEPS == 0

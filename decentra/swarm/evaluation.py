@@ -1,4 +1,4 @@
-"""Evaluates the run's weights in a trainer: when, and with which result."""
+"""Schedules a trainer's evaluations of the run's shared weights, and records the losses."""
 
 from __future__ import annotations
 
@@ -11,28 +11,29 @@ from decentra.swarm.figures import PeerFigures
 from decentra.swarm.session import SidecarSession
 
 MIN_INTERVAL_S = 1.0
-# Evaluation takes this share of the time at first. With the base model's and the last evaluation,
-# which come on top, a run of ten evaluations or more stays within 10 %.
+# The fraction of time spent on evaluation early in a run. Including the additional evaluations of
+# the base model and the final model, the total stays within 10 % for ten or more evaluations.
 EARLY_TIME_SHARE = 0.08
 LATE_TIME_SHARE = 0.02
-MAX_INTERVAL_PER_AGE = 0.05  # the late share applies only as far as it leaves gaps this small
+# The interval implied by `LATE_TIME_SHARE` is capped at this fraction of the elapsed time.
+MAX_INTERVAL_PER_AGE = 0.05
 
 
 class HeldOutLosses:
-    """The held-out losses of one trainer. Use it on every rank.
+    """Runs evaluations and tracks a trainer's held-out losses. Call its methods on every rank.
 
     Args:
-        session: Swaps the run's weights into the model.
-        figures: Gets the held-out losses, and those on general text.
-        wait_for_slice: Returns when the trainer may step again, after an evaluation.
+        session: The sidecar session, which swaps the run's weights into the model.
+        figures: The peer's metrics, which receive the held-out and general-text losses.
+        wait_for_slice: Called after an evaluation. Blocks until the trainer may step again.
 
     Attributes:
-        loss: The newest held-out loss of the run's weights.
-        round: The round of the weights that were evaluated last during the training.
-        weights: Their digest.
-        initial_loss: The held-out loss of the weights that the run began with.
-        curve: The round and the held-out loss of each evaluation since the last rollback.
-        schedule: Their times.
+        loss: The most recent held-out loss of the run's weights.
+        round: The round of the weights that were most recently evaluated during training.
+        weights: The hash of those weights.
+        initial_loss: The held-out loss of the run's initial weights.
+        curve: The (round, held-out loss) pair of each evaluation since the last rollback.
+        schedule: The schedule of evaluations in an async run.
     """
 
     def __init__(
@@ -51,7 +52,7 @@ class HeldOutLosses:
 
     @property
     def is_due(self) -> bool:
-        """Whether an evaluation of the run's weights is due."""
+        """Whether the run's weights should be evaluated now."""
         session = self._session
         if session.ending is not None or session.stop is not None:
             return False
@@ -73,11 +74,11 @@ class HeldOutLosses:
                     self.record(measure_loss())
 
     def record(self, held_out_loss: float | None, general_loss: float | None = None) -> None:
-        """Reports the losses of the weights that `run_weights` gave the model last.
+        """Records the losses of the weights that `run_weights` most recently swapped in.
 
         Args:
-            held_out_loss: On this peer's held-out data, if it has any.
-            general_loss: On a general text, if the base model's loss on it is known.
+            held_out_loss: The loss on this peer's held-out data, or None if it has none.
+            general_loss: The loss on general text, if the base model's loss on it is known.
         """
         is_sync = self._session.is_sync
         figures = self._figures
@@ -102,10 +103,10 @@ class HeldOutLosses:
 
     @contextmanager
     def run_weights(self) -> Iterator[bool]:
-        """Gives the model the run's newest weights for the block, and its own again afterwards.
+        """Swaps the run's latest weights into the model, and restores the local weights on exit.
 
         Yields:
-            False if the training is over, in which case the model keeps its own weights.
+            Whether the weights were swapped. False if training is over.
         """
         began_at = time.monotonic()
         try:
@@ -118,7 +119,7 @@ class HeldOutLosses:
 
     @contextmanager
     def initial_weights(self) -> Iterator[bool]:
-        """Works like `run_weights`, but does not delay the next evaluation.
+        """Swaps in the run's weights like `run_weights`, without delaying the next evaluation.
 
         Yields:
             Whether the model holds the weights of round 0.
@@ -129,13 +130,13 @@ class HeldOutLosses:
 
 
 class EvaluationSchedule:
-    """Spaces an async run's evaluations by their cost. The first is due after the first round.
+    """Schedules an async run's evaluations, at intervals that depend on their duration.
 
-    Times are readings of a monotonic clock.
+    The first evaluation follows the first round. All times come from a monotonic clock.
 
     Attributes:
         next_at: The earliest time of the next evaluation.
-        spent_s: The time that all evaluations took.
+        spent_s: The total duration of all evaluations.
     """
 
     def __init__(self) -> None:
@@ -145,11 +146,11 @@ class EvaluationSchedule:
         self._evaluated_round = 0.0
 
     def is_due(self, now: float, num_rounds: float) -> bool:
-        """Returns whether there are new weights, and time to evaluate them."""
+        """Returns whether there are new weights and the interval between evaluations has passed."""
         return num_rounds not in (0, self._evaluated_round) and now >= self.next_at
 
     def record(self, began_at: float, now: float, num_rounds: float) -> None:
-        """Notes an evaluation that has just ended."""
+        """Records an evaluation that has just ended, and schedules the next one."""
         if self._first_at is None:
             self._first_at = began_at
         cost_s = now - began_at

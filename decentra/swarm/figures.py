@@ -1,4 +1,4 @@
-"""Collects the figures that a trainer reports, and keeps them within the bounds of a message."""
+"""Collects the metrics that a trainer reports, and clamps them to the protocol's limits."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from decentra.protocol.loss_trend import LossTrend
 
 @dataclass
 class PeerFigures:
-    """The figures of one trainer that `decentra status` shows.
+    """A trainer's metrics, as shown by `decentra status`.
 
     Attributes:
-        loss: The training loss.
-        expert_tokens: The total tokens that were routed to each expert. If it is empty, every
-            expert counts all tokens.
-        stats: The rows, epochs, logged metrics and losses on general text.
-        public_rows: Counts the rows that it reads of the run's dataset.
+        loss: The most recent training loss.
+        expert_tokens: The total number of tokens routed to each expert. If empty, every expert is
+            credited with all tokens.
+        stats: The row counts, epochs, logged metrics and losses on general text.
+        public_rows: The counts of rows read and skipped in the run's public dataset.
     """
 
     loss: float | None = None
@@ -40,7 +40,7 @@ class PeerFigures:
     _held_out: LossTrend = field(default_factory=LossTrend)
 
     def update(self, **values: float | None) -> None:
-        """Sets fields of `stats`, such as `num_rows`. Values are brought within their bounds."""
+        """Sets fields of `stats`, such as `num_rows`, clamping each value to its valid range."""
         bounded: dict[str, Any] = {name: _bounded(name, value) for name, value in values.items()}
         self.stats = replace(self.stats, **bounded)
 
@@ -54,19 +54,19 @@ class PeerFigures:
         self.stats = replace(self.stats, logged=with_metrics(self.stats.logged, others))
 
     def add_held_out_loss(self, loss: float, round_number: int) -> None:
-        """Notes an evaluation of the run's weights."""
+        """Records a held-out loss of the run's weights, and updates the loss trend."""
         self._held_out.add_evaluation(loss, round_number)
         self._report_rise()
 
     def forget_losses(self) -> None:
-        """Drops the losses and their trends, after the run has discarded their weights."""
+        """Clears the losses and their trends. Called when the run discards the measured weights."""
         self.loss = None
         self.stats = self.stats.without_losses()
         self._training = LossTrend()
         self._held_out = LossTrend()
 
     def stats_with(self, time_spent: TimeSpent) -> TrainingStats:
-        """Returns `stats` with the figures that change all the time."""
+        """Returns a copy of `stats` with the current time breakdown and count of skipped rows."""
         rows = self.public_rows
         left_out = None
         if rows.left_out:
@@ -79,7 +79,7 @@ class PeerFigures:
 
 
 def with_metrics(logged: NamedValues, metrics: Mapping[str, SupportsFloat]) -> NamedValues:
-    """Returns the newest value of each metric. See `Swarm.log`."""
+    """Returns `logged` updated with the values in `metrics`. See `Swarm.log` for the limits."""
     newest = dict(logged)
     for given_name, given_value in metrics.items():
         name = _as_label(given_name)
@@ -100,7 +100,7 @@ def _as_label(text: str) -> str:
 
 
 def _bounded(name: str, value: float | None) -> float | None:
-    """Returns the nearest value that this field of `TrainingStats` can have."""
+    """Returns `value` limited to the valid range of the `TrainingStats` field `name`."""
     if value is None:
         return None
     if name.startswith("num_"):

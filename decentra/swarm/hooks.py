@@ -1,7 +1,7 @@
-"""Keeps the hooks that `Swarm` puts on a model out of the model's pickles and copies.
+"""Excludes the hooks that `Swarm` registers on a model from pickles and copies of the model.
 
-Otherwise a file from `torch.save(model)` would load only where decentra is installed, and not at
-all with `weights_only`.
+Otherwise, a file written by `torch.save(model)` could be loaded only with decentra installed, and
+never with `weights_only`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from typing import Any
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-PICKLE_PROTOCOL = 2  # that of `torch.save`
+PICKLE_PROTOCOL = 2  # the protocol that `torch.save` uses
 
 _hidden_ids: set[int] = set()
 
 
 @contextmanager
 def hidden_hooks(model: nn.Module, handles: Sequence[RemovableHandle]) -> Iterator[None]:
-    """Hides some hooks of a model and its submodules for a block, and then removes them."""
+    """Excludes the given hooks from pickling inside the context, and removes them on exit."""
     with ExitStack() as stack:
         for handle in handles:
             stack.enter_context(handle)

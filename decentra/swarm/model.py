@@ -1,4 +1,4 @@
-"""A trainer's model as its sidecar's requests see it. No waiting, and no messages."""
+"""Performs the sidecar's requests on a trainer's model. It never waits or sends messages."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from decentra.swarm.writes import WriteWatch
 
 
 class TrainerModel(SharedModel):
-    """A `SharedModel` that follows the run's roles, and checks the model around each exchange.
+    """A `SharedModel` that applies the run's tensor roles and checks the model at each exchange.
 
     Args:
         model: The user's model.
-        roles: The roles that it proposes.
+        roles: The tensor roles (shared, frozen or personal) derived from the local model.
         optimizers: The optimizers that were passed to `Swarm`.
         is_private: See `RunTensors`.
 
     Attributes:
-        writes: Detects loads and writes between steps, from `join` on.
+        writes: Detects `load_state_dict` calls and writes between steps. Active after `join`.
     """
 
     def __init__(
@@ -44,26 +44,27 @@ class TrainerModel(SharedModel):
 
     @property
     def tensors(self) -> RunTensors:
-        """The model's tensors in the run, from `join` on."""
+        """The model's tensors with their roles in the run. Available after `join`."""
         assert self._tensors is not None
         return self._tensors
 
     @property
     def needs_stored(self) -> bool:
-        """Whether the model lacks some of the frozen tensors that the run stores."""
+        """Whether any frozen tensors must be loaded from the run."""
         return bool(self.tensors.wanted)
 
     def describe(self) -> ModelDescription:
-        """Returns what the sidecar checks against the run.
+        """Returns the model description that the sidecar checks against the run.
 
-        A restarted sidecar gets the first description, because the peer's experts may have changed.
+        The result is cached for restarts of the sidecar, because the set of trainable experts may
+        have changed by then.
         """
         if self._description is None:
             self._description = describe_tensors(self.model, self._roles)
         return self._description
 
     def join(self, layout: Layout, ranks: Ranks) -> None:
-        """Takes the roles of a run. For a restarted sidecar, the model stays as it is."""
+        """Applies the run's tensor roles. Does nothing if called again after a sidecar restart."""
         if self._tensors is not None:
             return
         self._tensors = RunTensors(self.model, self._roles, layout, is_private=self._is_private)
@@ -77,19 +78,19 @@ class TrainerModel(SharedModel):
         self._tensors.compare_stored(ranks)
 
     def load_stored(self, path: Path, ranks: Ranks) -> None:
-        """Loads the frozen tensors that the model lacks from the run's file."""
+        """Loads the frozen tensors that differ from the run's, from the file at `path`."""
         self.tensors.load_stored(path, ranks)
 
     def begin(self, ranks: Ranks) -> None:
-        """Notes that the model has the run's values, and that its training begins."""
+        """Marks the start of training, after the run's values have been loaded into the model."""
         self.tensors.begin(is_told=ranks.is_first)
 
     def exchange(self, transfers: Mapping[FragmentId, Transfer], ranks: Ranks) -> None:
-        """Makes transfers, without what the loop must not share.
+        """Checks that the shared tensors can be exchanged, and then performs the transfers.
 
         Raises:
-            ConfigError: See `RunTensors.check_shared` and `WriteWatch.check_loads`. No transfer
-                is made then.
+            ConfigError: `RunTensors.check_shared` or `WriteWatch.check_loads` failed. Nothing is
+                transferred in that case.
         """
         if not transfers:
             return
@@ -102,11 +103,14 @@ class TrainerModel(SharedModel):
             self._forget_curvature()
 
     def end_evaluation(self, fragments: Collection[FragmentId], ranks: Ranks) -> None:
-        """Swaps the model's own weights back in, whatever the evaluation has written."""
+        """Swaps the local weights back in, without checking for writes during the evaluation."""
         self._transfer_all(dict.fromkeys(fragments, "swap"), ranks)
 
     def _forget_curvature(self) -> None:
-        """L-BFGS would put the next change of the gradient down to its own last step."""
+        """Clears the history of any L-BFGS optimizer.
+
+        L-BFGS would otherwise attribute the gradient change from an exchange to its own last step.
+        """
         for optimizer in self.optimizers:
             if isinstance(optimizer, LBFGS):
                 optimizer.state.clear()

@@ -1,4 +1,4 @@
-"""Validates the optimizers that are passed to `Swarm`, and hooks into the step of one."""
+"""Validates the optimizers that are passed to `Swarm`, and registers optimizer step hooks."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from decentra.errors import ConfigError
 
 
 def unwrap_optimizer(optimizer: object) -> tuple[Optimizer, float | None]:
-    """Removes the wrappers of accelerate and Opacus, which call no step hooks.
+    """Removes the optimizer wrappers of accelerate and Opacus, which do not call step hooks.
 
     Returns:
-        The inner optimizer, and Opacus' expected batch size if there is one.
+        The inner optimizer, and Opacus' expected batch size (None without Opacus).
 
     Raises:
-        ConfigError: It is no optimizer of torch, or it is schedule-free.
+        ConfigError: The optimizer is not a `torch.optim.Optimizer`, or is schedule-free.
     """
     optimizer = getattr(optimizer, "optimizer", optimizer)
     expected_batch_size = getattr(optimizer, "expected_batch_size", None)
@@ -27,20 +27,20 @@ def unwrap_optimizer(optimizer: object) -> tuple[Optimizer, float | None]:
     kind = type(optimizer).__name__
     if not isinstance(optimizer, Optimizer):
         raise ConfigError(
-            f"{kind} is not a torch.optim.Optimizer. Leave it out, and call swarm.step() after "
-            "each of its steps"
+            f"{kind} is not a torch.optim.Optimizer. Do not pass it to Swarm, and call "
+            "swarm.step() after each of its steps"
         )
     if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):
         raise ConfigError(
-            f"{kind} trains a second copy of the weights, which an exchange would not move: "
-            "use AdamW"
+            f"{kind} trains a second copy of the weights, which would not receive the run's "
+            "updates: use AdamW"
         )
     return optimizer, expected_batch_size
 
 
 @contextmanager
 def calling_after_steps(optimizer: Optimizer, call: Callable[[Optimizer], None]) -> Iterator[None]:
-    """Calls `call` once after each step of the optimizer, after the hooks that it already has."""
+    """Calls `call` once after each optimizer step in the context, after any existing hooks."""
     is_stepping = False  # a step that calls `super().step()` can run the hooks twice
 
     def begin_step(*_: object) -> None:

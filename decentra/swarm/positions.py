@@ -14,14 +14,14 @@ ENTRY_BYTES = 8
 
 
 class PositionFile:
-    """A file that holds, at index `step`, the number of batches consumed before that step.
+    """A file that stores, at index `step`, the number of batches consumed before that step.
 
-    Zero means that there is no record. Only rank 0 uses the file.
+    Zero means that there is no record. Only rank 0 accesses the file.
 
     Args:
         state_dir: The peer's state directory.
         name: The file's name.
-        ranks: They all make the same calls.
+        ranks: The peer's ranks, which must all make the same calls.
     """
 
     def __init__(self, state_dir: Path, name: str, ranks: Ranks) -> None:
@@ -32,7 +32,7 @@ class PositionFile:
             self._path.touch()
 
     def write(self, step: int, num_batches: int) -> None:
-        """Records a position. It replaces one from before a rollback."""
+        """Records the position of a step, overwriting any record from before a rollback."""
         if self._ranks.is_first:
             with self._path.open("r+b", buffering=0) as file:
                 os.pwrite(file.fileno(), num_batches.to_bytes(ENTRY_BYTES), step * ENTRY_BYTES)
@@ -49,25 +49,28 @@ class PositionFile:
 def declared_position(
     step: int, epoch_batches: int | None, batches_per_step: int, steps_per_epoch: int | None
 ) -> int:
-    """Returns the batches before a step that has no record, in a loop with a call for each epoch.
+    """Computes the number of batches before a step that has no recorded position.
+
+    It applies to loops that call `Swarm.batches` once per epoch.
 
     Raises:
-        ConfigError: The position depends on what the loop does with the remainder of an epoch.
+        ConfigError: The position depends on how the loop handles the remainder of an epoch, and
+            `steps_per_epoch` is not given.
     """
     if epoch_batches and steps_per_epoch:
         num_epochs, num_steps = divmod(step, steps_per_epoch)
         return num_epochs * epoch_batches + num_steps * batches_per_step
-    problem = f"the run goes on at this peer's step {step}, of which this machine has no record"
+    problem = f"the run resumes at this peer's step {step}, of which this machine has no record"
     if epoch_batches is None and batches_per_step > 1:
         warnings.warn(
-            f"{problem}. The position is only right if each epoch has a multiple of "
+            f"{problem}. The computed position is correct only if each epoch has a multiple of "
             f"{batches_per_step} batches",
             stacklevel=6,
         )
     full_steps, remainder = divmod(epoch_batches or 0, batches_per_step)
     if remainder and step > full_steps:
         raise ConfigError(
-            f"{problem}. Write swarm.batches(..., steps_per_epoch={full_steps + 1}) if the loop "
+            f"{problem}. Use swarm.batches(..., steps_per_epoch={full_steps + 1}) if the loop "
             f"steps on the last {remainder} batches of an epoch, or steps_per_epoch={full_steps} "
             "if it drops them. If it accumulates across epochs, call swarm.batches once, with "
             "num_steps"

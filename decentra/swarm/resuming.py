@@ -1,4 +1,4 @@
-"""Takes a `Trainer` to the step at which a synchronous run needs it: its rows and its schedule."""
+"""Fast-forwards a `Trainer`'s data and learning rate to the step where a sync run resumes."""
 
 from __future__ import annotations
 
@@ -17,13 +17,15 @@ from decentra.swarm.batches import begin_epoch, sampler_owner, takes_generator
 
 
 class ResumedSampler(Sampler[int]):
-    """Yields the epochs of another sampler from a given place on, whichever the `Trainer` names.
+    """Wraps a sampler so that it starts at a given epoch and row.
+
+    The epoch numbers that the `Trainer` passes to `set_epoch` are used only to detect a new epoch.
 
     Args:
-        sampler: The other sampler.
-        seed: For `begin_epoch`.
-        first_epoch: The epoch of the place.
-        num_skipped_rows: The rows of that epoch before the place.
+        sampler: The sampler to wrap.
+        seed: The seed for `begin_epoch`.
+        first_epoch: The epoch to start in.
+        num_skipped_rows: The number of rows to skip in that epoch.
     """
 
     def __init__(self, sampler: Any, seed: int, first_epoch: int, num_skipped_rows: int) -> None:
@@ -34,7 +36,7 @@ class ResumedSampler(Sampler[int]):
         self._named_epochs: set[int] = set()
 
     def set_epoch(self, epoch: int) -> None:
-        """Begins the next epoch, unless the `Trainer` has named this one before."""
+        """Advances to the next epoch, unless it has been called with this `epoch` before."""
         self._named_epochs.add(epoch)
 
     def __len__(self) -> int:
@@ -50,17 +52,17 @@ class ResumedSampler(Sampler[int]):
 def resume_rows(
     step: int, args: TrainingArguments, state: TrainerState, loader: Any, seed: int
 ) -> None:
-    """Makes the loader of a `Trainer` that has not begun yet yield the rows from a step on.
+    """Makes a `Trainer`'s loader start at the rows of `step`. Call it before the first batch.
 
     Args:
-        step: The steps of this peer that the run has already.
+        step: The number of this peer's steps that the run has already completed.
         args: The trainer's arguments.
-        state: Its state, which may come from a checkpoint of an earlier or later step.
-        loader: Its loader, which accelerate has prepared.
-        seed: For a sampler that would shuffle anew in each process.
+        state: The trainer's state, which may come from a checkpoint of an earlier or later step.
+        loader: The trainer's loader, as prepared by accelerate.
+        seed: The seed for a sampler that would otherwise shuffle differently in each process.
 
     Raises:
-        ConfigError: The rows of that step cannot be reached. The message says what to change.
+        ConfigError: The loader cannot be positioned at that step.
     """
     if not _has_repeatable_order(loader):
         _check_place_in_stream(step, args, state)
@@ -68,26 +70,26 @@ def resume_rows(
     epoch, num_skipped_steps = divmod(step, steps_per_epoch(args, loader))
     if epoch < state.global_step // steps_per_epoch(args, loader):
         raise ConfigError(
-            f"the run goes on at this peer's step {step}, and the checkpoint of step "
-            f"{state.global_step} is from a later epoch. Take an earlier one, or write "
+            f"the run resumes at this peer's step {step}, but the checkpoint of step "
+            f"{state.global_step} is from a later epoch. Use an earlier checkpoint, or call "
             "trainer.train() without resume_from_checkpoint"
         )
     if state.global_step:
-        args.ignore_data_skip = True  # or else the Trainer would skip the checkpoint's rows too
+        args.ignore_data_skip = True  # otherwise the Trainer would skip rows a second time
     rows_per_step = args.gradient_accumulation_steps * loader.total_batch_size
     owner = sampler_owner(loader)
     owner.sampler = ResumedSampler(owner.sampler, seed, epoch, num_skipped_steps * rows_per_step)
 
 
 def resume_schedule(step: int, state: TrainerState, scheduler: object) -> None:
-    """Sets a `Trainer`'s count of steps, and its learning rate, to those after `step` steps."""
+    """Sets a `Trainer`'s `global_step` and learning rate to their values after `step` steps."""
     if step == state.global_step:
         return
     state.global_step = step
     if not isinstance(scheduler, LambdaLR):
         warnings.warn(
-            f"this peer goes on at step {step}, but its {type(scheduler).__name__} does not: "
-            "only a LambdaLR follows the run",
+            f"this peer resumes at step {step}, but its {type(scheduler).__name__} cannot be "
+            "moved to that step: only LambdaLR schedulers are adjusted automatically",
             stacklevel=2,
         )
         return
@@ -97,7 +99,7 @@ def resume_schedule(step: int, state: TrainerState, scheduler: object) -> None:
 
 
 def steps_per_epoch(args: TrainingArguments, loader: Any) -> int:
-    """Returns the optimizer steps that a `Trainer` makes of a loader that has a length."""
+    """Returns a `Trainer`'s number of optimizer steps per epoch. The loader must have a length."""
     return math.ceil(len(loader) / args.gradient_accumulation_steps)
 
 
@@ -116,8 +118,8 @@ def _check_place_in_stream(step: int, args: TrainingArguments, state: TrainerSta
     rows_per_step = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
     rows = f"list(itertools.islice(stream, {state.max_steps * rows_per_step}))"
     raise ConfigError(
-        f"the run goes on at this peer's step {step}, and decentra cannot skip the rows of a "
-        "stream or of an unknown sampler. Give the Trainer "
-        f"train_dataset=datasets.Dataset.from_list({rows}), and its arguments "
+        f"the run resumes at this peer's step {step}, but decentra cannot skip rows in a "
+        "streaming dataset or an unknown sampler. Pass the Trainer "
+        f"train_dataset=datasets.Dataset.from_list({rows}), and set the training argument "
         'train_sampling_strategy="sequential"'
     )

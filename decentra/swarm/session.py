@@ -1,7 +1,8 @@
-"""The trainer's end of the conversation with its sidecar, which `ipc.messages` describes.
+"""The trainer's side of the protocol with its sidecar, the process that handles networking.
 
-All of it runs in the thread of the training loop, between two optimizer steps. Handlers of events
-never wait: they change the state, and `_wait` receives for as long as the state forbids a step.
+`ipc.messages` defines the protocol. This code runs in the training loop's thread, between optimizer
+steps. Event handlers only update the state and never block. `_wait` keeps receiving events until
+the state allows the next step.
 """
 
 from __future__ import annotations
@@ -29,23 +30,23 @@ from decentra.swarm.time_sheet import TimeSheet
 
 REPORT_INTERVAL_S = 0.02
 MEMORY_INTERVAL_S = 5.0
-MIN_STEPS_FOR_PEAK = 2  # the second step is the first that has optimizer state from its start
+MIN_STEPS_FOR_PEAK = 2  # memory peaks in step 2, the first to start with optimizer state allocated
 POLL_S = 1.0  # how often a waiting trainer checks whether `Swarm.stop` was called
 CONDITION_POLL_S = 0.05
 
 
 @dataclass
 class _Conversation:
-    """The state of the conversation with one sidecar. A restart begins a new one.
+    """The protocol state for one sidecar process. It is reset when the sidecar restarts.
 
     Attributes:
-        is_training: `StartTraining` has arrived.
-        is_on_hold: Between `HoldSteps` and `ReleaseSteps`.
-        step_limit: From `StepLimit`.
-        evaluation: The request whose weights are in the model now.
-        final_fragments: From `FinalWeights`.
-        reported_at: The `time.monotonic` of the last periodic report.
-        memory_due_at: The `time.monotonic` from which the next `SpareMemory` is due.
+        is_training: Whether `StartTraining` has arrived.
+        is_on_hold: True between `HoldSteps` and `ReleaseSteps`.
+        step_limit: The limit from the latest `StepLimit` message.
+        evaluation: The evaluation request whose weights are currently in the model.
+        final_fragments: The fragments listed in `FinalWeights`, once it has arrived.
+        reported_at: The `time.monotonic` time of the last periodic report.
+        memory_due_at: The earliest `time.monotonic` time for the next `SpareMemory` message.
     """
 
     is_training: bool = False
@@ -66,24 +67,25 @@ class SidecarSession:
 
     Args:
         model: The trainer's model.
-        channel: The way to the sidecar, not yet open.
-        make_report: Returns the trainer's current totals.
+        channel: The channel to the sidecar. It must not be open yet.
+        make_report: Returns a report with the trainer's current totals.
 
     Attributes:
-        seed: From `StartTraining`.
-        state_dir: From `StartTraining`.
-        pace: The newest `Pace`.
-        metrics: From the newest `RunMetrics`.
-        evaluated_round: The round of the weights that `run_weights` swapped in last.
-        evaluated_weights: Their digest.
-        time_sheet: Splits the time of the training by its purpose.
-        cursor: The place in the run's dataset, if the trainer reads it.
-        stage_plans: See `messages.RunStages`; None until the sidecar has sent them.
-        stop_request: Set from any thread or signal handler to end the training.
-        stop: The request to stop, once all ranks know it.
-        end_reason: See `Pace`. The loop may evaluate then, and any further wait finishes it.
-        ending: Why the session has ended; None until then.
-        on_weights_discarded: Is called when the losses measured so far have become invalid.
+        seed: The peer's seed, from `StartTraining`.
+        state_dir: The peer's state directory, from `StartTraining`.
+        pace: The latest `Pace` message, with the run's progress.
+        metrics: The values from the latest `RunMetrics` message.
+        evaluated_round: The round of the weights that `run_weights` most recently swapped in.
+        evaluated_weights: The hash of those weights.
+        time_sheet: The breakdown of training time by activity.
+        cursor: The position in the run's public dataset, or None if the trainer does not read it.
+        stage_plans: The plans from `messages.RunStages`, or None until that message arrives.
+        stop_request: Set this from any thread or signal handler to end training.
+        stop: The stop request, once all ranks have received it.
+        end_reason: The reason why the run is ending, from `Pace`. Once it is set, the loop can
+            still evaluate, and the next `wait_for_step` finishes the session.
+        ending: The `SidecarEnded` message that ended the session, or None while it is active.
+        on_weights_discarded: Called when the losses measured so far become invalid.
     """
 
     def __init__(
@@ -111,46 +113,46 @@ class SidecarSession:
         self._model = model
         self._make_report = make_report
         self._conversation = _Conversation()
-        # The trainer's announcements. A restarted sidecar gets them again.
+        # Messages that the trainer has sent, and must resend to a restarted sidecar.
         self._completion: messages.TrainerFinished | None = None
         self._wants_evaluation = False
 
     @property
     def final_fragments(self) -> tuple[FragmentId, ...]:
-        """The fragments whose vectors hold the run's last weights. Empty without a regular end."""
+        """The fragments for which the run's final weights are available after a normal end."""
         if self.ending is None or not self.ending.result:
             return ()
         return self._conversation.final_fragments or ()
 
     @property
     def is_sync(self) -> bool:
-        """Whether each round takes a slice of every peer's steps. Known after `begin`."""
+        """Whether the run is synchronous. Available after `begin`."""
         return self.pace.budget_epochs is not None
 
     @property
     def has_last_weights(self) -> bool:
-        """Whether the training has ended by itself, and the model holds the run's weights."""
+        """Whether training ended without a stop request, and the model holds the final weights."""
         return not self.channel.is_open and bool(self.final_fragments) and not self.stop
 
     @property
     def reason(self) -> str:
-        """Why the training is over. Empty until then."""
+        """The reason why training ended, or an empty string while it is in progress."""
         cause = self.stop or self.ending
         return self.end_reason if cause is None else cause.reason
 
     def make_error(self) -> DecentraError:
-        """Returns the error for a training that has ended without a result."""
+        """Returns the error to raise if training has ended without a result."""
         error = DecentraError(self.reason)
         error.exit_code = ExitCode.FAILED if self.ending is None else self.ending.exit_code
         return error
 
     def begin(self) -> None:
-        """Starts the sidecar, and waits until the training can start, is stopped, or has ended."""
+        """Starts the sidecar, and waits until training can start, is stopped, or has ended."""
         self._start_sidecar()
         self._wait()
 
     def after_step(self, num_steps: int) -> None:
-        """Reports the trainer's steps so far, and then works like `wait_for_step`."""
+        """Periodically reports progress and free memory, and then calls `wait_for_step`."""
         now = time.monotonic()
         if now >= self._conversation.memory_due_at and num_steps >= MIN_STEPS_FOR_PEAK:
             self._conversation.memory_due_at = now + MEMORY_INTERVAL_S
@@ -161,7 +163,7 @@ class SidecarSession:
         self.wait_for_step(num_steps)
 
     def wait_for_step(self, num_steps: int) -> None:
-        """Serves all requests, and waits until the sidecar allows a step after `num_steps`."""
+        """Serves pending requests, and blocks until the sidecar allows step `num_steps + 1`."""
         if self.end_reason and self.ending is None:
             self.finish(wait_for_others=True)
         has_reported = False
@@ -178,7 +180,7 @@ class SidecarSession:
             elif not must_wait:
                 break
         if self.ending is None and not self._is_finishing:
-            self.time_sheet.start()  # the wait for the first step does not count
+            self.time_sheet.start()  # timing excludes the wait for the first step
 
     def wait_after_overflow(self, num_steps: int) -> None:
         """Reports a persistent overflow, and waits until the sidecar allows another attempt."""
@@ -188,7 +190,7 @@ class SidecarSession:
 
     @contextmanager
     def run_weights(self) -> Iterator[bool]:
-        """Swaps the run's weights into the model for the block. Yields whether that succeeded."""
+        """Swaps the run's weights into the model temporarily, and yields whether that succeeded."""
         self._wants_evaluation = True
         self.channel.send(messages.EvaluationWanted())
         with self.time_sheet.spending_on("evaluation_s"):
@@ -210,7 +212,7 @@ class SidecarSession:
             self._answer(request.number)
 
     def serve_until(self, condition: Callable[[], bool]) -> bool:
-        """Serves requests until the condition holds. Returns False if the training ends first."""
+        """Serves requests until the condition holds. Returns False if training ends first."""
         while not condition():
             if self.ending is not None or self.stop is not None or self.end_reason:
                 return False
@@ -221,14 +223,14 @@ class SidecarSession:
         return True
 
     def finish(self, wait_for_others: bool) -> None:
-        """Tells the sidecar that no step follows, and serves its requests until it has ended."""
+        """Notifies the sidecar that training is complete, and serves its requests until it ends."""
         self.time_sheet.stop()
         self._send_report()
         self._announce(messages.TrainerFinished(wait_for_others and self.stop is None))
         self._wait(until=lambda: self.ending is not None)
 
     def load_final_weights(self) -> None:
-        """Loads the run's last weights again. The loop may have trained on since they arrived."""
+        """Reloads the run's final weights, in case the loop kept training after they arrived."""
         self._model.exchange(dict.fromkeys(self.final_fragments, "load"), self.channel.ranks)
 
     def close(self, timeout_s: float | None) -> None:
@@ -249,8 +251,8 @@ class SidecarSession:
     def _wait(self, until: Callable[[], bool] = lambda: True) -> None:
         """Handles events until the condition holds and steps are allowed.
 
-        It returns early when the session ends, and when the loop has to stop and has not called
-        `finish` yet. There is no deadline: if the sidecar dies, its socket closes.
+        Returns early if the session ends, or if a stop was requested and `finish` has not been
+        called yet. No timeout is needed, because the socket closes if the sidecar dies.
         """
         while self.ending is None:
             if self.stop is not None and not self._is_finishing:
@@ -296,7 +298,7 @@ class SidecarSession:
                 self.pace = event
                 self.end_reason = self.end_reason or event.end_reason
                 if not conversation.is_training and event.budget_epochs is not None:
-                    self._send_report()  # its total of steps may follow from the epochs
+                    self._send_report()  # the total number of steps may depend on the epochs
             case messages.StepLimit():
                 conversation.step_limit = event.max_steps
             case messages.ForgetLosses():
@@ -304,7 +306,7 @@ class SidecarSession:
                 self.on_weights_discarded()
                 self.channel.send(messages.LossesForgotten())
             case messages.HoldSteps():
-                trim_memory()  # that of the freed gradients
+                trim_memory()  # return the memory of the freed gradients to the OS
                 conversation.is_on_hold = True
             case messages.ReleaseSteps():
                 conversation.is_on_hold = False
@@ -336,14 +338,12 @@ class SidecarSession:
         self.channel.send(messages.FrozenCompared(self._model.needs_stored))
 
     def _restart_sidecar(self) -> None:
-        if not self._model.is_attached:  # it never got far, so a restart would also fail
+        if not self._model.is_attached:  # it failed during startup, so a restart would fail too
             self.ending = messages.SidecarEnded(
-                "the process that exchanges weights ended before it had any; its output says why"
+                "the process that exchanges weights exited during startup; see its output"
             )
             return
-        warnings.warn(
-            "the process that exchanges weights was killed; it is started again", stacklevel=5
-        )
+        warnings.warn("the process that exchanges weights was killed; restarting it", stacklevel=5)
         self._model.detach()
         self._start_sidecar()
 

@@ -1,4 +1,4 @@
-"""Measures how much host memory is left when a training step is at its peak."""
+"""Estimates how much RAM remains free at the peak memory usage of a training step."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from decentra.devices.memory import free_memory_bytes
 
 
 def spare_memory_bytes() -> int:
-    """Returns the memory that is free when this process is as large as it has ever been."""
+    """Returns the number of bytes of RAM that are free when this process is at its peak RSS."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     peak_bytes = peak if sys.platform == "darwin" else 1024 * peak
     return max(0, free_memory_bytes() - peak_bytes)

@@ -1,4 +1,4 @@
-"""`decentra.Swarm`: lets any PyTorch training loop take part in a run."""
+"""`decentra.Swarm`, which connects any PyTorch training loop to a run."""
 
 from __future__ import annotations
 
@@ -43,20 +43,21 @@ Batch = TypeVar("Batch")
 
 DEFAULT_STOP_REASON = "it was asked to stop"
 STEP_ADVICE = (
-    "With a single optimizer, write Swarm(invite, model, optimizer). With several, with a new one "
-    "in each epoch, or with writes after optimizer.step(), pass a list of optimizers or none, and "
-    "call swarm.step() once all weights of a step are updated"
+    "With a single optimizer, use Swarm(invite, model, optimizer). If the loop has several, "
+    "creates a new one in each epoch, or modifies weights after optimizer.step(), pass a list of "
+    "optimizers or none, and call swarm.step() after each step's last update"
 )
 UNCOUNTED_STEPS = f"the loop has changed the weights, but Swarm has counted no step. {STEP_ADVICE}"
 TOTAL_ADVICE = (
     "total_steps counts each optimizer.step(), or each swarm.step() if the loop calls that. "
-    "With a step on the rest of each epoch: epochs * math.ceil(len(loader) / batches_per_step)"
+    "If the loop also steps on each epoch's remainder, use "
+    "epochs * math.ceil(len(loader) / batches_per_step)"
 )
 EPOCHS_ADVICE = (
-    "swarm.batches skips the epochs that the run has already. So count them from 0, also after "
-    "loading a checkpoint: for epoch in range(EPOCHS)"
+    "swarm.batches skips the epochs that the run has already completed, so count epochs from 0 "
+    "even after loading a checkpoint: for epoch in range(EPOCHS)"
 )
-NO_BATCHES_ADVICE = "If its loader is empty, give it rows, or a smaller batch, or drop_last=False"
+NO_BATCHES_ADVICE = "If the loader is empty, add data, reduce the batch size or set drop_last=False"
 
 
 class Swarm:
@@ -71,38 +72,43 @@ class Swarm:
 
     The contract:
 
-    1. If you pass one optimizer, each `optimizer.step()` is a step.
-    2. If you pass a list of optimizers or none, call `swarm.step()` after a step's last update.
-    3. `Swarm` changes weights only in a step, in its own methods, and on entry and exit.
-    4. It inspects and resets the state of only the optimizers that you pass.
-    5. Any write to a shared tensor is training, and belongs to the next step that ends.
-    6. `load_state_dict` into trainable shared parameters inside the block is an error.
-    7. A sync run needs the number of steps: `total_steps`, or one call of `swarm.batches`.
-    8. It resumes at `swarm.next_step`; `swarm.batches` skips what earlier steps drew from it.
-    9. An async run weights a step by the model's input tokens or rows, or by `step(num_tokens)`.
-    10. On exit, the model holds the run's last weights, or a warning says why it does not.
+    1. If you pass a single optimizer, each `optimizer.step()` ends a step.
+    2. If you pass a list of optimizers or none, call `swarm.step()` after each step's last update.
+    3. `Swarm` modifies weights only when a step ends, in its own methods, and on entry and exit.
+    4. `Swarm` inspects and resets optimizer state only for the optimizers that you pass.
+    5. Any write to a shared tensor is treated as training, and is part of the next step that ends.
+    6. Loading trainable shared parameters with `load_state_dict` inside the block is an error.
+    7. A sync run needs the number of steps, from `total_steps` or a single `swarm.batches` call.
+    8. A sync run resumes at `swarm.next_step`, and `swarm.batches` skips earlier steps' batches.
+    9. By default, an async run weights each step by its token count (batch size for float inputs).
+    10. On exit, the model holds the run's final weights. If it does not, a warning explains why.
 
-    On entry the model gets the run's weights, and a sidecar process then exchanges deltas. In an
-    async run the loop continues meanwhile; in a sync run it waits for each round. After an
-    exception the peer leaves at once, and the weights stay as they are. With DDP or FSDP2, make a
-    `Swarm` on every rank and call its methods on all of them; together they are one peer.
+    Entering the `with` block loads the run's weights into the model. A background process, the
+    sidecar, then exchanges deltas (parameter changes) with the other peers. In an asynchronous
+    (async) run, the loop keeps training during an exchange. In a synchronous (sync) run, it waits
+    at the end of each round. If the block raises an exception, the peer leaves immediately and
+    keeps its current weights.
+
+    With DDP or FSDP2, create a `Swarm` on every rank and call its methods on all ranks. Together,
+    the ranks act as one peer.
 
     Args:
-        invite: The invite that `decentra host` printed, or a file with it.
+        invite: The invite printed by `decentra host`, or the path of a file that contains it.
         model: The model that your loop calls.
-        optimizer: The optimizer whose `step` ends a step. With a list of optimizers, even of one,
-            or with None, the loop calls `Swarm.step` instead.
-        parameters: The parameters to share. Default: all that have `requires_grad`. One that has it
-            and is left out is personal.
-        personal: Buffers or frozen tensors that this peer keeps, besides those that the run
-            declares personal. They are selected as in `create`.
-        name: This peer's name. Two peers on one machine need different names.
-        num_experts: How many experts of a mixture this peer trains. Default: the run's number.
-        total_steps: The steps that this loop will make. A sync run needs it: each round takes a
-            slice of them, and the loop then waits for that round. A single call of `batches` sets
-            it for you. With a call for each epoch, it is `epochs * len(loader)`.
-        sidecar: State directory, addresses and logging, as in `SidecarOptions(up="5mbit")`.
-            Its `wait_s` limits the wait for a first contact with the host.
+        optimizer: The optimizer whose `step` method ends a step. If you pass None or a list, even
+            a list of one optimizer, the loop must call `Swarm.step` instead.
+        parameters: The parameters to share with the other peers. Default: all parameters with
+            `requires_grad`. Trainable parameters that you omit are personal and are never sent.
+        personal: Buffers or frozen tensors to keep local to this peer, in addition to the run's
+            personal tensors. Accepts the same values as in `create`.
+        name: This peer's name. Peers on the same machine need different names.
+        num_experts: The number of experts that this peer trains in an MoE. Default: the run's
+            setting.
+        total_steps: The total number of steps in this loop. A sync run divides them evenly among
+            its rounds. If the loop calls `batches` only once, that call sets the number. If it
+            calls `batches` once per epoch, pass `epochs * len(loader)`.
+        sidecar: The sidecar's state directory, network and logging options, for example
+            `SidecarOptions(up="5mbit")`. `wait_s` is the timeout for first reaching the host.
 
     Raises:
         ConfigError: The model cannot be shared, or the optimizer is not supported.
@@ -123,7 +129,7 @@ class Swarm:
     ) -> None:
         if total_steps is not None and not 1 <= total_steps < math.inf:
             raise ConfigError(
-                f"expected total_steps from 1 on, got {total_steps}. {NO_BATCHES_ADVICE}"
+                f"total_steps must be at least 1, got {total_steps}. {NO_BATCHES_ADVICE}"
             )
         self._total_steps = total_steps
         self._is_total_given = total_steps is not None
@@ -142,8 +148,8 @@ class Swarm:
         has_private_gradients = any(hasattr(each, "grad_sample") for each in model.parameters())
         if has_private_gradients and not is_private:
             raise ConfigError(
-                "this model is Opacus', so the sizes of its batches are private: give Swarm the "
-                "optimizer that make_private returned, also if the loop has others"
+                "this model uses Opacus, so its batch sizes must stay private: pass Swarm the "
+                "optimizer that make_private returned, even if the loop has other optimizers"
             )
 
         keep_differentiable(model)
@@ -161,12 +167,13 @@ class Swarm:
         self._evaluations = HeldOutLosses(self._session, self._figures, self._wait_for_slice)
         self._hooks = ExitStack()
         self._batch_cursor = BatchCursor()
-        self._step_watch: StepWatch | None = None  # from the first call of `batches` on
-        self._positions: PositionFile | None = None  # likewise, in a sync run
+        self._step_watch: StepWatch | None = None  # set by `batches`
+        self._positions: PositionFile | None = None  # set by `batches` in a sync run
         self._has_warned_of_end = False
         self._first_round = 0
-        self._followed_offset: int | None = 0  # the newest that the loop knows; see `batches`
-        self._epoch_steps: int | None = None  # if the loop calls `batches` in each epoch
+        # The last step offset that the loop has seen, or None once `batches` tracks the offset.
+        self._followed_offset: int | None = 0
+        self._epoch_steps: int | None = None  # set if the loop calls `batches` once per epoch
 
     @staticmethod
     def create(
@@ -183,31 +190,33 @@ class Swarm:
         settings: Settings | None = None,
         tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> None:
-        """Creates a run that begins with this model. `decentra host FOLDER` then prints the invite.
+        """Creates a run from a model. `decentra host FOLDER` then starts it and prints the invite.
 
         Args:
-            folder: The new run's folder.
-            model: Its weights are the run's first weights.
-            mode: With "sync", each round waits for a slice of every peer's steps. Choose it if the
-                peers have different data. With "async" nobody waits, and the model forgets the data
-                of a peer that finishes early. Default: "sync" if `rounds` is given, else "async".
-            peers: Nothing is merged before so many peers have come.
-            rounds: The number of rounds. Default: 20 in a sync run, and no limit in an async one.
-            inner_steps: In an async run, the steps between two rounds. Default: 50, or 5 for an
-                adapter on a frozen model.
-            parameters: The parameters to share. Default: all that have `requires_grad`. One that
-                has it and is left out is personal.
-            personal: What each peer has its own of: a module such as `model.head` (FedPer), a class
-                such as `nn.BatchNorm2d` (FedBN), a tensor, a pattern of names such as "head.*", or
-                a list of these. It never leaves its peer, and the pulled model lacks it.
-            experts: The name of the modules that hold a mixture's experts, such as "experts". Each
-                peer then trains only some of them.
-            settings: Further settings, in the tables of run.toml. For example,
-                `{"outer": {"optimizer": "nesterov"}}` gives DiLoCo.
-            tokenizer: A tokenizer of transformers. `decentra pull` writes it beside the model.
+            folder: The directory for the new run.
+            model: The model to train. Its current weights become the run's initial weights.
+            mode: With "sync", each round waits for local steps from every peer. Use this mode if
+                the peers have different data. With "async", peers do not wait for each other, and
+                the model forgets the data of a peer that finishes early. Default: "sync" if
+                `rounds` is given, otherwise "async".
+            peers: The number of peers that must join before any deltas are merged.
+            rounds: The number of rounds. Default: 20 in a sync run, and unlimited in an async run.
+            inner_steps: The number of local steps between two rounds of an async run. Default: 50,
+                or 5 for an adapter on a frozen model.
+            parameters: The parameters to share. Default: all parameters with `requires_grad`.
+                Trainable parameters that you omit are personal.
+            personal: The tensors that stay local to each peer. Accepts a module such as
+                `model.head` (FedPer), a class such as `nn.BatchNorm2d` (FedBN), a tensor, a name
+                pattern such as "head.*", or a list of these. Personal tensors are never sent, and
+                are not part of the model that `decentra pull` exports.
+            experts: The name of the modules that contain the experts of an MoE, such as "experts".
+                If set, each peer trains only a subset of the experts.
+            settings: Additional settings, nested like the tables of run.toml. For example,
+                `{"outer": {"optimizer": "nesterov"}}` selects DiLoCo's outer optimizer.
+            tokenizer: A transformers tokenizer, which `decentra pull` saves with the model.
 
         Raises:
-            ConfigError: The model cannot be shared, or a setting is wrong.
+            ConfigError: The model cannot be shared, or a setting is invalid.
         """
         from decentra.models.hf.export import collect_model_files
         from decentra.runs.creating.custom import create_custom_run
@@ -236,42 +245,42 @@ class Swarm:
 
     @property
     def is_over(self) -> bool:
-        """Whether the loop should end: the run is over, all are done, or `stop` was called."""
+        """Whether to exit the loop: the run has ended, all peers are done, or `stop` was called."""
         session = self._session
         return session.ending is not None or session.stop is not None or bool(session.end_reason)
 
     @property
     def is_sync(self) -> bool:
-        """Whether each round takes a slice of every peer's steps. Known after `join`."""
+        """Whether the run is synchronous. Available after `join`."""
         return self._session.is_sync
 
     @property
     def reason(self) -> str:
-        """Why the training is over. Empty until then."""
+        """The reason why training ended, or an empty string while it is in progress."""
         return self._session.reason
 
     @property
     def result(self) -> dict[str, Any]:
-        """This peer's contribution, and the digests of its weights. Empty until a regular end."""
+        """This peer's contribution and the hashes of its weights. Empty until a normal end."""
         ending = self._session.ending
         return {} if ending is None else ending.result
 
     @property
     def seed(self) -> int:
-        """A seed for the order of the data that differs from peer to peer. Known after `join`."""
+        """A peer-specific seed for shuffling the data. Available after `join`."""
         return self._session.seed
 
     @property
     def num_steps(self) -> int:
-        """The steps that the loop has made with this object. Skipped steps are not among them."""
+        """The number of steps completed with this `Swarm` object, excluding skipped steps."""
         return self._counter.num_steps
 
     @property
     def next_step(self) -> int:
-        """The number of this peer's next step, from 0. Known after `join`.
+        """The zero-based index of this peer's next step. Available after `join`.
 
-        In a sync run it follows from the round. So a restarted peer does not begin at 0,
-        and after a rollback it goes back.
+        In a sync run, the current round determines the index. A restarted peer therefore does not
+        start at 0, and the index decreases after a rollback.
         """
         if self._followed_offset is not None:
             self._followed_offset = self._session.pace.step_offset
@@ -279,35 +288,39 @@ class Swarm:
 
     @property
     def num_rounds(self) -> int:
-        """The run's rounds so far. Known after `join`."""
+        """The number of rounds that the run has completed. Available after `join`."""
         return self._session.pace.num_rounds
 
     @property
     def progress(self) -> float:
-        """The fraction of the run's budget that is done, for a learning rate schedule.
+        """The completed fraction of the run's training budget, for use in learning rate schedules.
 
-        With a budget of epochs it follows this peer's own steps. Without a budget it is 0.
+        If the budget is in epochs, the fraction is computed from this peer's own steps. If the run
+        has no budget, it is 0.
         """
         pace = self._session.pace
         if self._sliced_steps is None:
             return pace.clock.progress or 0.0
-        num_spent_budgets = (pace.slice_start or 0) // self._sliced_steps  # before a `resume`
+        # Each `decentra resume` adds another budget.
+        num_spent_budgets = (pace.slice_start or 0) // self._sliced_steps
         return min(1.0, self._next_step / self._sliced_steps - num_spent_budgets)
 
     @property
     def lr_factor(self) -> float:
-        """The factor on the learning rate from `decentra rollback --lr-factor`; at first 1.
+        """The learning rate multiplier set by `decentra rollback --lr-factor`. Initially 1.
 
-        The recipe applies it. A loop of your own in a run of `decentra init` has to do so itself.
+        `decentra join` applies it automatically. A custom training loop in a run created with
+        `decentra init` must apply it to its own learning rate.
         """
         return self._session.pace.lr_factor
 
     def metrics(self) -> dict[str, float]:
-        """Returns the figures of `decentra status` that are known so far, for logging.
+        """Returns the currently available metrics of `decentra status`, for your own logger.
 
-        They are the run's peers, rounds and median training loss, and this peer's traffic, rows,
-        epochs, held-out loss and forgetting.
-        `swarm/evaluation_s` is the time that the `swarm/evaluations` during the training took.
+        They include the run's number of peers, number of rounds and median training loss, and this
+        peer's network traffic, dataset size, epochs, held-out loss and forgetting.
+        `swarm/evaluations` is the number of evaluations during training, and `swarm/evaluation_s`
+        is their total duration in seconds.
         """
         stats = self._figures.stats
         evaluations = self._evaluations
@@ -327,38 +340,39 @@ class Swarm:
         return {f"swarm/{name}": value for name, value in figures.items() if value is not None}
 
     def log(self, metrics: Mapping[str, SupportsFloat]) -> None:
-        """Shows metrics in `decentra status`, on the page, in the CSV and to Prometheus.
+        """Reports metrics to `decentra status`, the web page, the CSV export and Prometheus.
 
-        `SwarmCallback` passes on what its `Trainer` logs. Any invite gives access to them.
-        If the metric "loss" stays far above its best, `status` and `pull` warn.
+        Anyone with an invite can read them. `SwarmCallback` forwards the logs of its `Trainer` to
+        this method. If the metric "loss" stays far above its best value, `status` and `pull` show a
+        warning.
 
         Args:
-            metrics: Numbers or scalar tensors, such as `{"loss": 1.2, "reward": 0.4}`. A peer has
-                up to 32 names, which are cut to 64 characters.
-                A metric is unknown while its value is NaN or beyond 1e12.
+            metrics: Numbers or scalar tensors, such as `{"loss": 1.2, "reward": 0.4}`. A peer can
+                report up to 32 metrics, and their names are truncated to 64 characters. A metric
+                is treated as missing while it is NaN or its magnitude exceeds 1e12.
         """
         self._figures.log(metrics, self.num_steps, self.num_rounds)
 
     # Joining and leaving.
 
     def join(self) -> Swarm:
-        """Joins the run, as entering the block does, and waits for the run's weights.
+        """Joins the run and loads its weights. Equivalent to entering the `with` block.
 
         Returns:
             This object.
 
         Raises:
-            DecentraError: The peer cannot take part. The message says why.
+            DecentraError: The peer cannot join the run.
         """
         if self._session.ending is not None:
-            raise ConfigError("this Swarm is over: make another one to join again")
+            raise ConfigError("this Swarm has finished: create a new one to join again")
         if self._session.channel.is_open:
             return self
         try:
             with activity.step("waiting for the run's weights and its peers"):
                 self._session.begin()
                 has_joined = self._session.ending is None and self._session.stop is None
-                if not self.is_over:  # else it may have come back for its last score
+                if not self.is_over:  # a peer may rejoin only to report its final validation loss
                     self._wait_for_step()
         except BaseException:
             self.leave()
@@ -374,22 +388,22 @@ class Swarm:
         return self
 
     def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
-        """Ends the loop after the current step, without a wait for other peers.
+        """Ends training after the current step, without waiting for the other peers.
 
-        A last exchange follows; in a sync run, the open slice is dropped instead.
-        Signal handlers and other threads may call it.
+        In an async run, a final exchange follows. In a sync run, the steps of the unfinished round
+        are discarded. This method is safe to call from signal handlers and other threads.
         """
         self._session.stop_request = StopCalled(reason)
 
     def finish(self) -> None:
-        """Makes the last exchange and leaves, as the end of the block does.
+        """Performs the final exchange and leaves the run. Equivalent to exiting the `with` block.
 
-        The model then holds the run's last weights. If it does not, a warning says why.
+        Afterwards, the model holds the run's final weights. If it does not, a warning explains why.
 
         Raises:
-            ConfigError: The loop has made no step, has loaded a checkpoint, or has skipped its
-                epochs twice after a restart. A sync run then waits for this peer.
-            TrainingError: This peer's steps were not finite, unlike those of other peers.
+            ConfigError: The loop made no step, loaded a checkpoint, or skipped completed epochs
+                that `batches` also skips after a restart. A sync run keeps waiting for this peer.
+            TrainingError: This peer's steps produced non-finite values, but other peers' did not.
         """
         session = self._session
         if not session.channel.is_open:
@@ -409,15 +423,15 @@ class Swarm:
             warnings.warn("this peer trained nothing: all its steps overflowed", stacklevel=2)
         leaves_early = session.stop is not None or not self._waits_for_others
         if leaves_early and self._sliced_steps is not None:
-            return  # it has asked for no last weights, and the sidecar has said what follows
+            return  # No final weights were requested, and the sidecar has informed the user.
         if not session.final_fragments and session.ending is not None and session.ending.reason:
             warnings.warn(
-                f"the model does not hold the run's last weights: {session.ending.reason}",
+                f"the model does not hold the run's final weights: {session.ending.reason}",
                 stacklevel=2,
             )
 
     def leave(self) -> None:
-        """Leaves at once, without a last exchange. The weights stay as they are."""
+        """Leaves the run immediately, without a final exchange. The weights are not modified."""
         self._close(timeout_s=0.0)
 
     def __enter__(self) -> Swarm:
@@ -439,34 +453,35 @@ class Swarm:
         batches_per_step: int = 1,
         steps_per_epoch: int | None = None,
     ) -> Iterator[Batch]:
-        """Yields the batches of `loader`, epoch after epoch.
+        """Yields the batches of `loader`, for one or more epochs.
 
-        It does not end steps: the optimizer or `step` does. Batches without a step, as in a
-        warm-up, are made up for in a further pass.
+        This method does not end steps. Only `optimizer.step()` or `Swarm.step` does. If some
+        batches lead to no step, for example in a warm-up, iteration continues with an extra pass
+        until the planned number of steps is reached.
 
-        In a sync run, each step records in the peer's state directory how many batches have been
-        yielded. After a restart or a rollback, iteration resumes at the position of `next_step`.
-        For a step without a record, as after missed rounds, the position is computed from
-        `batches_per_step` and `steps_per_epoch`. With a call for each epoch, count the epochs from
-        0 after a restart: completed epochs yield nothing.
+        In a sync run, each step records the number of batches yielded so far in the peer's state
+        directory. After a restart or a rollback, iteration resumes at the position recorded for
+        `next_step`. If there is no record, for example after missed rounds, the position is
+        computed from `batches_per_step` and `steps_per_epoch`. If you call this method once per
+        epoch, count epochs from 0 even after a restart. Completed epochs yield no batches.
 
-        A shuffling `DataLoader` takes its order from `seed`, or from the seed of its own
-        generator. Any other loader has to repeat its order by itself. Prefetch inside the loader,
-        because a batch counts as consumed when it is yielded.
+        To make its order reproducible, a shuffling `DataLoader` is seeded with `seed`, or with the
+        seed of its own generator if it has one. Any other loader must reproduce its order itself.
+        Prefetch only inside the loader, because a batch is considered consumed once it is yielded.
 
         Args:
-            loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
-            num_steps: End after this many steps, whatever the run does. Default: after
-                the epochs of a synchronous run, or after one if `Swarm` was given `total_steps`
-                or the run is asynchronous.
-            batches_per_step: The batches whose gradients the loop accumulates for a step.
-            steps_per_epoch: The steps that the loop makes in each call, if it makes one call for
-                each epoch. An error asks for it when a position cannot be computed without it.
+            loader: Any iterable. If it uses a `DistributedSampler`, `set_epoch` is called for you.
+            num_steps: Stop after this many steps, regardless of the run's budget. By default,
+                iteration stops after the number of epochs of a sync run. It stops after one epoch
+                if `Swarm` was given `total_steps` or the run is async.
+            batches_per_step: The number of batches over which the loop accumulates gradients.
+            steps_per_epoch: The number of steps per call, if the loop calls this method once per
+                epoch. If it is needed to compute a position and is missing, an error is raised.
 
         Raises:
-            ConfigError: The loader is empty, an earlier call has used up the run's rounds, or the
-                batches that the run asks for cannot be found.
-            TrainingError: The loop makes no steps, so it would never end.
+            ConfigError: The loader is empty, an earlier call has used all of the run's rounds, or
+                the position at which the run resumes cannot be reached in the loader.
+            TrainingError: The loop makes no steps, so iteration would never end.
         """
         self._check_loader(loader, num_steps, batches_per_step)
         self._declare_loader(loader, num_steps, batches_per_step)
@@ -477,14 +492,14 @@ class Swarm:
         if self._total_steps is None and self._sliced_steps is not None:
             end_of_budget = (self._next_step // self._sliced_steps + 1) * self._sliced_steps
         repeats = min(max_steps, end_of_budget) < math.inf
-        self._followed_offset = None  # from now on, this method follows the run for the loop
+        self._followed_offset = None  # from here on, this method tracks the step offset
         self._epoch_steps = None if repeats else (length_of(loader) or 0) // batches_per_step
 
         num_pending = self._step_watch.num_pending if self._step_watch else 0
         watch = self._step_watch = StepWatch(batches_per_step, num_pending)
         cursor = self._batch_cursor if self._session.is_sync else BatchCursor()
         if self._sliced_steps is not None and not self.is_over:
-            # A script with other sizes must not read these records.
+            # The name keeps a script with different step counts from reading these records.
             name = f"{self._sliced_steps}-steps-of-{batches_per_step}"
             state_dir = Path(self._session.state_dir)
             self._positions = PositionFile(state_dir, name, self._session.channel.ranks)
@@ -500,33 +515,45 @@ class Swarm:
                 watch.check_progress(cursor.pass_batches)
 
     def step(self, num_tokens: int | None = None) -> None:
-        """Ends a step and exchanges weights, if `Swarm` was given a list of optimizers or none.
+        """Ends a step, and performs any pending exchange of weights with the run.
 
-        Call it on every rank, once all weights of a step are updated.
+        Use this method if you passed `Swarm` a list of optimizers or none. Call it on every rank,
+        after the step's last weight update.
+
+        An async run weights each peer's delta by the total `num_tokens` of its steps. By default,
+        `num_tokens` is summed over all calls of the model since the previous step, ignoring calls
+        with gradients disabled. One input of each call is measured: `input_ids` if present, and
+        otherwise the first non-scalar tensor.
+
+        - A floating-point tensor contributes its batch size, which is its first dimension.
+        - Any other tensor contributes its number of elements. If there is an `attention_mask` of
+          the same shape, padding is excluded.
+
+        The sum is multiplied by the number of ranks, and the result is at least 1.
 
         Args:
-            num_tokens: The weight of this step beside those of other peers. Default: the tokens,
-                or else the examples, that the model was given since the last step.
+            num_tokens: The weight of this step, as a total over all ranks. With Opacus it is
+                ignored, and the expected batch size is used instead.
 
         Raises:
-            ConfigError: `Swarm` was given a single optimizer, so the step would count twice; or
-                the loop has called `load_state_dict`.
+            ConfigError: `Swarm` was given a single optimizer, so the step would be counted twice.
+                Also raised if the loop has loaded shared parameters with `load_state_dict`.
         """
         if self._stepping_optimizer is not None:
             raise ConfigError(
-                "Swarm already counts the steps of the optimizer that it was given: "
-                "leave out swarm.step(), or write Swarm(invite, model, [optimizer])"
+                "Swarm already counts each optimizer.step() as a step: "
+                "remove swarm.step(), or use Swarm(invite, model, [optimizer])"
             )
         self._end_step(num_tokens)
 
     def skip_step(self) -> None:
-        """Notes a step that a `GradScaler` has skipped. It does not count as trained.
+        """Records that a `GradScaler` skipped a step. The step is not counted as training.
 
-        Call it instead of `step`, on every rank. `Swarm` calls it for a single optimizer that
-        is fused, and `SwarmCallback` for any.
+        Call it on every rank, instead of `step`. It is called automatically if you pass `Swarm` a
+        single fused optimizer, or if you use `SwarmCallback`.
 
-        After 32 skipped steps in a row the peer pauses, and this call blocks until the organiser
-        rolls the run back or the training ends.
+        After 32 consecutive skipped steps, the peer pauses. This call then blocks until the
+        organiser rolls the run back or training ends.
         """
         if self._session.ending is not None:
             return
@@ -538,16 +565,16 @@ class Swarm:
             self._wait_for_step()
 
     def evaluate(self, evaluate: Callable[[], float]) -> None:
-        """Evaluates the run's weights now and then, so `decentra status` shows their progress.
+        """Periodically evaluates the run's shared weights, and reports the loss to the run.
 
-        Call it before the loop, and after each step. In a sync run, all peers then validate the
-        same few rounds, and the run chooses its result by their losses. In an async run it takes
-        8 % of the time at first, and 2 % in a long run. After the block it evaluates the run's
-        last weights.
+        Call it before the loop and after each step. Most calls return without evaluating. In a sync
+        run, all peers validate the same few rounds, and the run uses their losses to select its
+        final model. In an async run, evaluation takes 8 % of the time at first, and 2 % in a long
+        run. After the `with` block, this method evaluates the run's final weights.
 
         Args:
-            evaluate: Returns the model's loss on held-out data. While it runs, the model holds the
-                run's weights.
+            evaluate: A function that returns the model's loss on held-out data. While it runs, the
+                model holds the run's shared weights instead of this peer's local weights.
         """
         self._evaluations.evaluate(evaluate)
 
@@ -559,13 +586,13 @@ class Swarm:
 
     @property
     def _has_made_all_steps(self) -> bool:
-        """Whether the newest step was the last of a sync run's budget."""
+        """Whether the most recent step was the last one in a sync run's budget."""
         total = self._sliced_steps
         return bool(self.num_steps) and total is not None and self._next_step % total == 0
 
     @property
     def _sliced_steps(self) -> int | None:
-        """The steps that a sync run cuts into slices; None in others, or if unknown."""
+        """The steps that a sync run divides among its rounds, or None if async or unknown."""
         epochs = self._session.pace.budget_epochs
         if epochs is None:
             return None
@@ -575,7 +602,7 @@ class Swarm:
 
     @property
     def _num_trained_steps(self) -> int:
-        """In a sync run, it includes the steps of this peer's earlier processes."""
+        """The number of steps trained. In a sync run, this includes steps before a restart."""
         return self._next_step - self._session.pace.num_missed_steps
 
     @property
@@ -584,22 +611,22 @@ class Swarm:
 
     def _check_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
         if batches_per_step < 1:
-            raise ConfigError(f"expected batches_per_step from 1 on, got {batches_per_step}")
+            raise ConfigError(f"batches_per_step must be at least 1, got {batches_per_step}")
         if length_of(loader) == 0:
             raise ConfigError(f"the loop has no batches. {NO_BATCHES_ADVICE}")
         if num_steps is not None and num_steps < 1:
-            raise ConfigError(f"expected num_steps from 1 on, got {num_steps}")
+            raise ConfigError(f"num_steps must be at least 1, got {num_steps}")
         if not self.is_over or not self.num_steps:
             return
         has_used_budget = self._sliced_steps is not None and self._next_step >= self._sliced_steps
         if has_used_budget and not self._is_total_given:
             raise ConfigError(
                 f"the run has spent all its rounds on the {self._sliced_steps} steps of the first "
-                "call of swarm.batches. For a loop over epochs, write "
+                "swarm.batches call. If the loop calls it once per epoch, use "
                 "Swarm(..., total_steps=epochs * len(loader)), and create the run again"
             )
         if not self._has_warned_of_end:
-            warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=3)
+            warnings.warn(f"swarm.batches yields no more batches: {self.reason}", stacklevel=3)
 
     def _declare_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
         self._total_steps = self._total_steps or num_steps or None
@@ -618,10 +645,11 @@ class Swarm:
         *,
         repeats: bool,
     ) -> Iterator[Batch]:
-        """Yields the batches of `next_step` until the training is over, or else for one pass."""
+        """Yields batches from `next_step` on: one pass, or until training ends if `repeats`."""
         cursor.open(loader)
         seed = None
-        is_private = self._counter.expected_batch_size is not None  # Opacus' batches are secret
+        # With Opacus, the sampled batches must stay secret, so the sampler is not seeded.
+        is_private = self._counter.expected_batch_size is not None
         if self._session.is_sync and not is_private:
             seed = shuffling_seed(loader, self.seed, self._session.channel.ranks.rank)
         num_batches = length_of(loader)
@@ -645,10 +673,11 @@ class Swarm:
                 num_left = num_used - cursor.index
                 if self.is_over and self._has_made_all_steps and num_left > 0 and not repeats:
                     self._warn_of_end(
-                        f"the last {num_left} batches of this pass are left out, because the loop "
+                        f"the last {num_left} batches of this pass are skipped, because the loop "
                         f"has made the {self._sliced_steps} steps that it has declared. "
-                        f"{TOTAL_ADVICE}. If you mean to end here, give swarm.batches num_steps; "
-                        "if the loop drops the rest of each epoch, give it steps_per_epoch"
+                        f"{TOTAL_ADVICE}. To stop here on purpose, pass num_steps to "
+                        "swarm.batches. If the loop drops each epoch's remainder, pass "
+                        "steps_per_epoch"
                     )
                 if self.is_over or cursor.step_offset != self._session.pace.step_offset:
                     break
@@ -662,10 +691,10 @@ class Swarm:
     def _seek(
         self, loader: object, watch: StepWatch, steps_per_epoch: int | None, *, repeats: bool
     ) -> None:
-        """Moves the cursor to the recorded position of `next_step`, or else to the declared one."""
+        """Moves the cursor to the position of `next_step`, computing it if there is no record."""
         step = self._next_step
         notice = ""
-        if self._sliced_steps and not repeats:  # the loop's epochs make up one budget
+        if self._sliced_steps and not repeats:  # the loop's epochs span exactly one budget
             step %= self._sliced_steps
             notice = f". {EPOCHS_ADVICE}"
         position = self._positions.read(self._next_step) if self._positions and step else None
@@ -680,13 +709,13 @@ class Swarm:
         elif position > declared:
             notice += (
                 f". {position - declared} of the skipped batches had no step. That is normal after "
-                "a warm-up, overflows or dropped remainders. To prefetch, do so inside the loader"
+                "a warm-up, overflows or dropped remainders. Prefetch only inside the loader"
             )
         self._batch_cursor.seek(position)
         watch.num_pending = 0
         self._tell(
-            f"the run goes on at this peer's step {self._next_step}, "
-            f"so the loop skips to its batch {position}{notice}"
+            f"the run resumes at this peer's step {self._next_step}, "
+            f"so the loop skips to batch {position}{notice}"
         )
 
     def _announce_further_pass(self, cursor: BatchCursor) -> None:
@@ -695,8 +724,8 @@ class Swarm:
             return
         if cursor.epoch >= math.ceil(epochs) and self._next_step < self._sliced_steps:
             self._tell(
-                "some batches had no step, so swarm.batches begins a further pass. To prevent "
-                "that, give it the number of optimizer steps as num_steps"
+                "some batches led to no step, so swarm.batches starts an extra pass. To prevent "
+                "this, set num_steps to the number of optimizer steps"
             )
 
     def _tell(self, notice: str) -> None:
@@ -704,12 +733,19 @@ class Swarm:
             activity.print_line(f"decentra: {notice}")
 
     def _wait_for_step(self) -> None:
-        """A loop that has not said its total yet may still do so in `batches`."""
+        """Blocks until the sidecar allows the next step.
+
+        Returns immediately if a sync run's total number of steps is still unknown, because the loop
+        may yet declare it in `batches`.
+        """
         if self._session.channel.is_open and not self._lacks_total:
             self._session.wait_for_step(self._counter.num_steps)
 
     def _wait_for_slice(self) -> None:
-        """The slice may have been withdrawn while other requests were served."""
+        """Blocks until the next step is allowed, in a sync run only.
+
+        The sidecar may have withdrawn its permission while the trainer was serving other requests.
+        """
         if self._sliced_steps is not None:
             self._wait_for_step()
 
@@ -728,7 +764,7 @@ class Swarm:
             self._end_step()
 
     def _end_step(self, num_tokens: int | None = None) -> None:
-        """Counts a step, records its position in the data, and serves the sidecar."""
+        """Counts a step, records its position in the data, and serves the sidecar's requests."""
         session = self._session
         if session.stop is None and self.is_over:
             self._warn_of_lost_step()
@@ -737,14 +773,14 @@ class Swarm:
         self._model.writes.check_loads()
         if self._lacks_total:
             raise ConfigError(
-                "this run cuts each peer's steps into slices, so it needs their number: write "
+                "a synchronous run needs each peer's total number of steps: use "
                 "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N)"
             )
         if self._followed_offset not in (None, session.pace.step_offset):
             self._followed_offset = session.pace.step_offset
             self._tell(
-                f"the run goes on at this peer's step {self._next_step} of {self._sliced_steps}. "
-                "If the loop counts its own steps, begin at swarm.next_step, with that step's rows"
+                f"the run resumes at this peer's step {self._next_step} of {self._sliced_steps}. "
+                "If the loop counts its own steps, start at swarm.next_step, with that step's data"
             )
         if optimizer := next(iter(self._model.optimizers), None):
             self.log({"learning_rate": optimizer.param_groups[0].get("lr") or 0.0})
@@ -752,7 +788,8 @@ class Swarm:
         self._counter.count_step(session.channel.ranks.num_ranks, num_tokens)
         cursor = self._batch_cursor
         if self._positions is not None and cursor.step_offset == session.pace.step_offset:
-            self._positions.write(self._next_step, cursor.position)  # before the step is delivered
+            # Record the position before the step can be sent.
+            self._positions.write(self._next_step, cursor.position)
         if self._step_watch is not None:
             self._step_watch.end_step(is_sync=session.is_sync)
         if self._steps_per_epoch is not None:
@@ -776,7 +813,7 @@ class Swarm:
         )
 
     def _warn_of_end(self, message: str) -> None:
-        """Warns once that the loop has outlasted the run."""
+        """Warns that the loop has continued past the end of the run. Only the first call warns."""
         if not self._has_warned_of_end:
             self._has_warned_of_end = True
             warnings.warn(message, stacklevel=4)
@@ -786,10 +823,10 @@ class Swarm:
         return bool(self._model.writes.sample.find_changed())
 
     def _check_uncounted_writes(self) -> None:
-        """Reports batches that change the weights without a step.
+        """Warns if the loop has modified the weights without ending a step.
 
         Raises:
-            ConfigError: The loop has no single optimizer, and has never called `step`.
+            ConfigError: The weights were modified, and the loop must call `step` but never has.
         """
         self._model.writes.check_loads()
         has_written = self._has_uncounted_writes()
@@ -800,7 +837,7 @@ class Swarm:
             warnings.warn(UNCOUNTED_STEPS, stacklevel=3)
 
     def _check_last_writes(self) -> None:
-        """Reports writes after the last step, and a loop that has ended without any step."""
+        """Warns of writes after the last step, and raises if the loop ended without any step."""
         if self._session.ending is None:
             self._model.writes.check_loads()
         lacks_steps = not (self.num_steps or self._counter.num_skipped_steps or self.is_over)
@@ -809,16 +846,23 @@ class Swarm:
                 raise ConfigError(UNCOUNTED_STEPS)
             self._warn_of_end(
                 "the loop has changed the weights after the last step that Swarm has counted, and "
-                f"the run's last weights replace them. {STEP_ADVICE}. Make other changes after "
-                "the block"
+                f"the run's final weights overwrite these changes. {STEP_ADVICE}. Make any other "
+                "changes after the with block"
             )
-        # A sync run would spend all its rounds on the empty slices of a loop without steps.
+        # Otherwise, a sync run would complete all its rounds without any step from this peer.
         is_awaited = self._waits_for_others and self._sliced_steps is not None
         if lacks_steps and is_awaited and not self._next_step:
             raise ConfigError(f"the loop has ended without a step. {NO_BATCHES_ADVICE}")
 
     def _check_owed_steps(self) -> None:
-        """The rounds go on with empty slices of a loop that has ended, which is final."""
+        """Warns if a loop in a sync run has ended before its declared number of steps.
+
+        The remaining rounds then complete without steps from this peer, which cannot be undone.
+
+        Raises:
+            ConfigError: At least a full epoch is missing after a restart, which suggests that both
+                the script and `batches` skipped the completed epochs.
+        """
         total = self._sliced_steps
         pace = self._session.pace
         if total is None or self.is_over or not self._waits_for_others:
@@ -836,9 +880,9 @@ class Swarm:
                 "peer. To end early on purpose, call swarm.stop()"
             )
         warnings.warn(
-            f"{owed}, so the run goes on without them. After early stopping or overflows in fp16, "
-            f"that is normal. Otherwise: {TOTAL_ADVICE}. After a restart, see 'Restart a loop' in "
-            "the guide to own loops",
+            f"{owed}, so the run continues without them. This is normal after early stopping or "
+            f"fp16 overflows. Otherwise, note that {TOTAL_ADVICE}. After a restart, see 'Restart a "
+            "loop' in the guide 'Custom training loops'",
             stacklevel=3,
         )
 
@@ -848,7 +892,7 @@ class Swarm:
                 self._session.finish(self._waits_for_others and not self._lacks_total)
         except BaseException as error:
             self.leave()
-            # Ctrl-C ends only the wait for other peers, and the user's script goes on.
+            # Ctrl-C cancels only the wait for other peers, and the user's script continues.
             is_wait_cancelled = self._waits_for_others and isinstance(error, KeyboardInterrupt)
             if not is_wait_cancelled:
                 raise

@@ -1,12 +1,17 @@
-"""Applies the roles of a run's tensors to a trainer's model, and tells its user what they mean.
+"""Applies the run's tensor roles (shared, frozen or personal) to a trainer's model.
 
-The promise is that the pulled model computes what this model computes, apart from its personal
-tensors. Where a tensor prevents that, the user hears of it in that round, with a remedy.
+The model exported by `decentra pull` should compute the same function as this model, except for
+personal tensors. If a tensor breaks that guarantee, the user gets a warning or an error with a
+remedy in the same round.
 
-Only the state dict has roles: nothing checks plain attributes, or a single int64 that is no
-counter. A frozen tensor is watched by samples, so a change to a few scattered values may go
-unnoticed, and quantised ones are not watched. Shared buffers travel as fp32. A peer that keeps one
-for itself counts as one that has not changed it, so the others' changes arrive more slowly.
+Limitations:
+
+- Only tensors in the state dict have roles. Plain attributes are not checked.
+- A single int64 value is assumed to be a counter, and is not checked.
+- Frozen tensors are checked by sampling, so a change to a few scattered values may go undetected.
+  Quantised tensors are not checked.
+- Shared buffers are sent in fp32. If a peer makes a shared buffer personal, it contributes a zero
+  delta for that buffer, which dilutes the other peers' changes.
 """
 
 from __future__ import annotations
@@ -40,15 +45,16 @@ class RunTensors:
     """The tensors of a model that has joined a run.
 
     Args:
-        model: The model, before it gets any of the run's values.
-        roles: The roles that the model itself proposes.
+        model: The model, before any of the run's values are loaded into it.
+        roles: The roles derived from the local model.
         layout: The run's layout.
-        is_private: The loop adds noise to its gradients, which no buffer gets.
+        is_private: Whether the loop uses differential privacy, whose noise does not cover buffers.
 
     Attributes:
-        roles: The roles in this run.
+        roles: The roles that apply in this run.
         shared: The tensors that the run's fragments are copied from and into.
-        wanted: The stored tensors that the model lacks, from `compare_stored` until `load_stored`.
+        wanted: The run's frozen tensors that differ from the model's. Set by `compare_stored` and
+            cleared by `load_stored`.
     """
 
     def __init__(
@@ -76,16 +82,16 @@ class RunTensors:
     # On entry.
 
     def announce_buffers(self) -> None:
-        """Names the buffers that may leave this peer. It comes before any wait, and any step."""
+        """Prints the buffers that may be sent to other peers. Call it before any wait or step."""
         if self._travelling and not self._is_private:
             activity.print_line(
                 f"decentra: these buffers go to the other peers if training changes them: "
-                f"{self._describe(self._travelling)}. If one holds your data, as a queue of "
-                f"examples does, stop and write Swarm(..., {self._as_personal(self._travelling)})"
+                f"{self._describe(self._travelling)}. If one contains your data, such as a queue "
+                f"of examples, stop and use Swarm(..., {self._as_personal(self._travelling)})"
             )
 
     def warn_of_unsaved_buffers(self) -> None:
-        """Warns of buffers that differ from the organiser's, and that no run can hand over."""
+        """Warns of non-persistent buffers that differ from the organiser's."""
         ours = unsaved_buffers(self._model, self.roles)
         differing = []
         for theirs in self._unshared.unsaved:
@@ -98,13 +104,13 @@ class RunTensors:
         if differing:
             warnings.warn(
                 f"this model's {self._describe(differing)} differs from the organiser's. It has "
-                "persistent=False, so no run can share it. If it is random, register it without "
-                "that argument, and create the run again",
+                "persistent=False, so the run cannot share it. If it is randomly initialised, "
+                "register it without that argument, and create the run again",
                 stacklevel=2,
             )
 
     def compare_stored(self, ranks: Ranks) -> None:
-        """Sets `wanted`."""
+        """Sets `wanted` to the run's frozen tensors that differ from the model's."""
         self.wanted = find_differing(self.roles.frozen, self._unshared.stored, ranks)
 
     def load_stored(self, path: Path, ranks: Ranks) -> None:
@@ -113,7 +119,7 @@ class RunTensors:
         self.wanted = []
 
     def begin(self, *, is_told: bool = False) -> None:
-        """Notes that the model has the run's values, and may say what they have replaced."""
+        """Marks the start of training. If `is_told`, prints the tensors that the run overwrote."""
         if self._has_begun:  # a sidecar was restarted
             return
         self._has_begun = True
@@ -122,45 +128,47 @@ class RunTensors:
         if replaced and is_told:
             activity.print_line(
                 f"decentra: the model now has the run's values of {self._describe(replaced)}. To "
-                "keep your own, as for class weights, name them in Swarm(..., personal=[...])"
+                "keep local values, such as class weights, list them in Swarm(..., personal=[...])"
             )
 
     # Around each exchange.
 
     def check_shared(self) -> None:
-        """Raises ConfigError if a shared tensor must not or cannot be exchanged as it is now."""
+        """Raises ConfigError if a shared tensor cannot be exchanged safely in its current state."""
         for name, entry in self.roles.parameters.items():
             if not isinstance(getattr(entry.owner, entry.key, None), nn.Parameter):
                 raise ConfigError(
-                    f"{name} is no longer a parameter, so it cannot take the run's updates. Prune "
-                    "or parametrise the model before the run is created, or mask weights in place"
+                    f"{name} is no longer a parameter, so it cannot receive the run's updates. "
+                    "Prune or parametrise the model before the run is created, or mask weights in "
+                    "place"
                 )
         for name, shape in self._buffer_shapes.items():
             tensor = self.shared[name].tensor
             if tensor is None or tensor.shape != shape:
                 raise ConfigError(
                     f"training has changed the shape of the buffer {name}, so it cannot be "
-                    f"averaged: write Swarm(..., {self._as_personal([name])})"
+                    f"averaged: use Swarm(..., {self._as_personal([name])})"
                 )
         infinite = [name for name, entry in self._travelling.items() if not _is_finite(entry)]
-        if infinite and all(map(_is_finite, self.roles.parameters.values())):  # else it diverged
+        # If the parameters are non-finite too, training has diverged, which is handled elsewhere.
+        if infinite and all(map(_is_finite, self.roles.parameters.values())):
             raise ConfigError(
                 f"training has made {self._describe(infinite)} infinite or NaN, so it cannot be "
-                f"averaged: keep it finite, or write Swarm(..., {self._as_personal(infinite)})"
+                f"averaged: keep it finite, or use Swarm(..., {self._as_personal(infinite)})"
             )
         if changed := self._private_buffers.find_changed():
             raise ConfigError(
                 f"training has changed {self._describe(changed)}, which would be shared without "
                 "noise, so Opacus' guarantee would not hold. Nothing was sent. Use GroupNorm or "
-                f"LayerNorm instead of a norm, or write Swarm(..., {self._as_personal(changed)})"
+                f"LayerNorm instead of BatchNorm, or use Swarm(..., {self._as_personal(changed)})"
             )
 
     def remember_buffers(self) -> None:
-        """Notes what an exchange has written, which `check_shared` then accepts."""
+        """Records the buffer values after an exchange, as the baseline for `check_shared`."""
         self._private_buffers.remember()
 
     def warn_of_unshared_changes(self) -> None:
-        """Warns once of each tensor that training changes, and that the result will lack."""
+        """Warns once for each tensor that training modifies but the run does not share."""
         if not self._has_begun:
             return
         sharding.reshard(self._model)
@@ -170,7 +178,7 @@ class RunTensors:
                 names_by_remedy.setdefault(self._remedy(self.roles.frozen[name]), []).append(name)
         for remedy, names in names_by_remedy.items():
             line = f"Swarm(..., {self._as_personal(names)})"
-            self._warn(names, f"{remedy}. If each peer is to keep its own, write {line}")
+            self._warn(names, f"{remedy}. To keep separate values on each peer, use {line}")
         if names := [name for name in self._find_new() if name not in self._reported]:
             self._warn(names, "Add or replace layers and buffers before the run is created")
 
@@ -202,14 +210,14 @@ class RunTensors:
         tensor = getattr(entry.owner, entry.key, None)
         is_adapted = any(hasattr(module, "peft_config") for module in self._model.modules())
         if tensor is None or not tensor.is_floating_point():
-            return "An average of integers means nothing, so it stays with this peer"
+            return "An integer tensor cannot be averaged, so it stays with this peer"
         if is_adapted:
             return (
-                "To share it, add its module to the adapter's modules_to_save; to keep a norm as "
-                "it is, call its eval()"
+                "To share it, add its module to the adapter's modules_to_save. To freeze the "
+                "statistics of a normalisation layer, call its eval()"
             )
         if isinstance(tensor, nn.Parameter):
-            return "To share it, give parameters=model.parameters() to Swarm.create and to Swarm"
+            return "To share it, pass parameters=model.parameters() to Swarm.create and to Swarm"
         return "To share a buffer, give it its shape and finite values before the run is created"
 
     def _describe(self, names: Collection[str]) -> str:
@@ -224,7 +232,11 @@ def _is_finite(entry: ModelTensor) -> bool:
 
 
 def _is_watched(entry: ModelTensor) -> bool:
-    """A counter needs no notice. It is a single int64; the zero point of a quantiser is int32."""
+    """Returns whether a tensor is checked for changes.
+
+    A single int64 is assumed to be a counter and is exempt. A quantiser's zero point is int32, so
+    it is still checked.
+    """
     tensor = entry.tensor
     is_counter = tensor.numel() == 1 and tensor.dtype == torch.int64
     return has_plain_values(tensor) and not is_counter

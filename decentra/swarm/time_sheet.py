@@ -1,4 +1,4 @@
-"""Splits a trainer's time by what it is spent on."""
+"""Breaks a trainer's wall-clock time down by activity."""
 
 from __future__ import annotations
 
@@ -17,10 +17,12 @@ Purpose = Literal["steps_s", "rows_s", "updates_s", "evaluation_s", "peers_s"]
 
 
 class TimeSheet:
-    """Counts the time between `start` and `stop`. What no block claims belongs to the steps.
+    """Accumulates the time between `start` and `stop` by activity.
+
+    Time outside any `spending_on` block is attributed to training steps.
 
     Args:
-        clock: Returns seconds.
+        clock: Returns the current time in seconds.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -31,19 +33,19 @@ class TimeSheet:
         self._thread = threading.get_ident()
 
     def start(self) -> None:
-        """Begins to count, or goes on."""
+        """Starts or resumes timing."""
         self._book()
         self._since_s = self._clock()
         self._thread = threading.get_ident()
 
     def stop(self) -> None:
-        """Counts no further time."""
+        """Stops timing."""
         self._book()
         self._since_s = None
 
     @contextmanager
     def spending_on(self, purpose: Purpose) -> Iterator[None]:
-        """Claims the time of a block, apart from that of inner blocks."""
+        """Attributes the time inside the context to `purpose`, excluding nested contexts."""
         self._book()
         outer = self._purpose
         self._purpose = purpose
@@ -54,9 +56,9 @@ class TimeSheet:
             self._purpose = outer
 
     def waiting_for(self, batches: Iterator[Batch]) -> Iterator[Batch]:
-        """Yields the batches, and claims the time that each takes to come.
+        """Yields the batches, and attributes the time spent waiting for them to data loading.
 
-        A thread that only fetches them for the one that trains claims nothing.
+        Time spent in a background prefetching thread is not counted.
         """
         while True:
             is_trainer = threading.get_ident() == self._thread
@@ -67,7 +69,7 @@ class TimeSheet:
             yield batch.pop()
 
     def total(self) -> TimeSpent:
-        """Returns the time so far."""
+        """Returns the time spent on each activity so far."""
         self._book()
         return TimeSpent(**{name: round(value, 3) for name, value in self._seconds.items()})
 

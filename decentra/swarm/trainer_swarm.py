@@ -1,4 +1,4 @@
-"""A `Swarm` with what only `SwarmCallback` and the recipe need. It is not public."""
+"""An internal subclass of `Swarm` with extra features for `SwarmCallback` and the recipe."""
 
 from __future__ import annotations
 
@@ -17,23 +17,25 @@ from decentra.swarm.time_sheet import TimeSheet
 
 
 class TrainerSwarm(Swarm):
-    """The `Swarm` of a `Trainer`.
+    """The `Swarm` that a transformers `Trainer` uses.
 
     Args:
-        *args: Those of `Swarm`.
-        steps_per_epoch: Instead of `total_steps`: the steps of one pass over this peer's rows.
-            The run's budget then says how many passes it makes.
-        num_rows: The rows of this peer's data.
-        prompt_format: Their format, in which `decentra generate` then asks.
-        wait_for_others: Wait for slower peers at the end, so that all have the same model. If
-            False, leave as soon as the others have this peer's last steps. In a sync run
-            they get only whole slices then, and none before the first round: that is a trial.
-        max_held_experts: It adopts experts only up to this total. Default: any number.
-        **options: Those of `Swarm`.
+        *args: Positional arguments for `Swarm`.
+        steps_per_epoch: The number of steps in one pass over this peer's rows. It is an alternative
+            to `total_steps`, in which case the run's budget sets the number of passes.
+        num_rows: The number of rows in this peer's dataset.
+        prompt_format: The format of those rows, which `decentra generate` uses for its prompts.
+        wait_for_others: Whether to wait for slower peers at the end, so that all peers finish with
+            the same model. If False, the peer leaves as soon as its last steps are delivered. In a
+            sync run it then delivers only complete slices (a round's local steps). Before the first
+            round it delivers nothing, so that it can be used to test a machine.
+        max_held_experts: The maximum number of experts that this peer trains, including any that it
+            takes over from other peers. Default: no limit.
+        **options: Keyword arguments for `Swarm`.
 
     Attributes:
-        figures: What this peer reports about itself.
-        evaluations: Its held-out losses.
+        figures: The metrics that this peer reports.
+        evaluations: This peer's held-out losses.
     """
 
     def __init__(
@@ -57,12 +59,12 @@ class TrainerSwarm(Swarm):
 
     @property
     def has_last_weights(self) -> bool:
-        """Whether the training has ended by itself, and the model holds the run's weights."""
+        """Whether training ended without a stop request, and the model holds the final weights."""
         return self._session.has_last_weights
 
     @property
     def is_inside_slice(self) -> bool:
-        """Whether this peer has begun a slice, which it would train again if it left now."""
+        """Whether this peer is partway through a round's steps, which leaving would discard."""
         return self._session.pace.slice_start not in (None, self.next_step)
 
     @property
@@ -72,50 +74,52 @@ class TrainerSwarm(Swarm):
 
     @property
     def state_dir(self) -> Path:
-        """This peer's state directory, on the machine of its first rank. Known after `join`."""
+        """This peer's state directory, on the machine of rank 0. Available after `join`."""
         return Path(self._session.state_dir)
 
     @property
     def time_sheet(self) -> TimeSheet:
-        """Splits the time of the training by its purpose."""
+        """The breakdown of training time by activity."""
         return self._session.time_sheet
 
     def report_epochs(self, steps_per_epoch: float) -> None:
-        """Reports the epochs that this peer has trained in a sync run."""
+        """Reports the number of epochs that this peer has trained in a sync run."""
         self.figures.update(epochs=self._num_trained_steps / steps_per_epoch)
 
     def make_error(self) -> DecentraError:
-        """Returns the error that has ended the training, if there is no `result`."""
+        """Returns the error to raise if training has ended without a `result`."""
         return self._session.make_error()
 
     def describe_progress(self) -> str:
-        """Returns a bar with the run's progress and time left; "" if the run has no budget."""
+        """Returns a progress bar with the remaining time, or "" if the run has no budget."""
         clock = self._session.pace.clock
         return format_bar(clock.progress, clock.time_left_s)
 
     @property
     def stage_plans(self) -> tuple[bytes, ...] | None:
-        """The encoded plans of the later stages of a run with a public dataset; None at first."""
+        """The encoded plans of later stages in a run with a public dataset; None until received."""
         return self._session.stage_plans
 
     @property
     def stage_lr_factor(self) -> float | None:
-        """After the first stage, the present learning rate over the manifest's; else None."""
+        """The current learning rate divided by the manifest's, or None in the first stage."""
         return self._session.pace.stage_lr_factor
 
     def wait_for_shard(
         self, cursor: ShardCursor, is_outdated: Callable[[], bool]
     ) -> dict[int, range]:
-        """Keeps a cursor supplied with shards of the run's public dataset, from this call on.
+        """Blocks until `cursor` has unread rows in a shard of the run's public dataset.
 
-        Call it before each row, on every rank.
+        From this call on, newly assigned shards are added to `cursor`. Call it on every rank before
+        reading each row.
 
         Args:
-            cursor: The place in the dataset.
+            cursor: The position in the dataset.
             is_outdated: Returns whether the run has switched to another dataset.
 
         Returns:
-            `ShardCursor.unread`. It is empty only if the training is over, or after such a switch.
+            The result of `ShardCursor.unread`. It is empty only if training is over or the run has
+            switched datasets.
         """
         self._session.cursor = cursor
         if unread := cursor.unread():
@@ -125,18 +129,23 @@ class TrainerSwarm(Swarm):
         return cursor.unread()
 
     def wait_until(self, condition: Callable[[], bool]) -> bool:
-        """Waits between two steps, as for data. Exchanges go on, and `stop` is noticed.
+        """Blocks between two steps until a condition holds, for example until data is available.
+
+        Weight exchanges continue during the wait, and `stop` interrupts it.
 
         Args:
-            condition: It is asked several times a second, and has to agree on all ranks.
+            condition: Polled several times per second. It must return the same value on all ranks.
 
         Returns:
-            True once the condition holds; False if the training is over before that.
+            True once the condition holds, or False if training ends first.
         """
         has_held = self._session.serve_until(condition)
         self._wait_for_slice()
         return has_held
 
     def begin_step(self) -> None:
-        """A `Trainer` cannot be stopped between two steps, so it may lose one without a warning."""
+        """Suppresses the warning about a lost step if the run has already ended.
+
+        A `Trainer` cannot be stopped between two steps, so one extra step is expected.
+        """
         self._has_warned_of_end |= self.is_over

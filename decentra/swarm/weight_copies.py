@@ -1,8 +1,8 @@
-"""Warns of an optimizer that keeps its own copy of the weights, which no exchange moves.
+"""Warns if an optimizer keeps its own copy of the weights, which exchanges do not update.
 
-It compares samples of a few parameters with the tensors that the optimizer has for them. So it
-misses a copy that is scaled, shifted, quantised or joined with others, one that a wrapper keeps
-outside `state` and `param_groups`, and one that is first made after the watched steps.
+The check compares samples of a few parameters with the optimizer's tensors for those parameters. It
+misses copies that are scaled, shifted, quantised or concatenated, copies that a wrapper stores
+outside `state` and `param_groups`, and copies created after the monitored steps.
 
 Shapes: K sampled values.
 """
@@ -24,18 +24,18 @@ from decentra.models.sharing.shared import SharedTensor
 
 NUM_SAMPLED_PARAMETERS = 4
 NUM_SAMPLED_VALUES = 64
-MAX_WATCHED_STEPS = 32  # of the first round; Lookahead makes its copy after five or six
+MAX_WATCHED_STEPS = 32  # in the first round; Lookahead creates its copy after five or six steps
 
 
 class WeightCopyWatch:
     """Compares the optimizers' tensors with the weights during the first steps.
 
     Args:
-        shared: The model's shared tensors, before it gets the run's values.
+        shared: The model's shared tensors, before the run's values are loaded into them.
         optimizers: The optimizers that were passed to `Swarm`.
 
     Attributes:
-        is_watching: Clear it at the end of the first round.
+        is_watching: Whether the check is active. The caller clears it after the first round.
     """
 
     def __init__(self, shared: Mapping[str, SharedTensor], optimizers: Sequence[Optimizer]) -> None:
@@ -52,7 +52,7 @@ class WeightCopyWatch:
         self._num_steps = 0
 
     def before_step(self) -> None:
-        """Samples the weights that the next step begins with."""
+        """Samples the weights before the next step."""
         if self.is_watching:
             self._before_step = self._sample_all()
 
@@ -63,12 +63,12 @@ class WeightCopyWatch:
         for optimizer in self._optimizers if self.is_watching else ():
             trained = list(_tensors_in(optimizer.param_groups))
             others = [each for each in trained if id(each) not in self._own_ids]
-            has_own = len(others) < len(trained)  # then the others may be a second model
+            has_own = len(others) < len(trained)  # if so, `others` may belong to a second model
             for index, entry in enumerate(self._sampled):
                 copies = [
                     each for each in others if not has_own or each.dtype != entry.tensor.dtype
                 ]
-                if not isinstance(optimizer, ASGD):  # it only keeps an average, which no step reads
+                if not isinstance(optimizer, ASGD):  # ASGD's steps never read its averaged copy
                     copies += _tensors_in(optimizer.state.get(entry.tensor))
                 self._compare(optimizer, index, copies)
 
@@ -80,14 +80,14 @@ class WeightCopyWatch:
             copy_K = _sample(candidate).to(parameter.dtype)
             known = (self._at_creation[index], self._before_step[index], _sample(parameter))
             is_copy = any(torch.equal(copy_K, weights_K.to(copy_K)) for weights_K in known)
-            is_constant = not copy_K.diff().any()  # zeros, or a count of steps, match by chance
+            is_constant = not copy_K.diff().any()  # zeros or step counts can match by chance
             if is_copy and not is_constant and self.is_watching:
                 self.is_watching = False
                 warnings.warn(
                     f"{type(optimizer).__name__} keeps its own copy of the weights, which the run "
-                    "does not move. If it computes the weights from that copy, its steps undo each "
-                    "round. Use an optimizer that updates the model's weights in place, such as "
-                    "AdamW or SGD; for 16 bits, keep the weights in fp32 and use torch.autocast",
+                    "does not update. If it computes the weights from that copy, its steps undo "
+                    "each round. Use an optimizer that updates the weights in place, such as AdamW "
+                    "or SGD. For mixed precision, keep the weights in fp32 and use torch.autocast",
                     stacklevel=2,
                 )
 

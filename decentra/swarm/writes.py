@@ -1,4 +1,4 @@
-"""Detects writes to the weights that no step accounts for. It never changes a weight."""
+"""Detects writes to the weights that are not part of a step. It never modifies the weights."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from decentra.models.sharing.changes import ChangeWatch, some_of_each_row
 from decentra.models.sharing.shared import SharedTensor
 from decentra.swarm.hooks import hidden_hooks
 
-# This sample is taken after every step.
+# The size of the sample that is taken after every step.
 NUM_SAMPLED_PARAMETERS = 4
 NUM_SAMPLED_VALUES = 64
 
@@ -26,13 +26,14 @@ NUM_SAMPLED_VALUES = 64
 class WriteWatch:
     """Records calls of `load_state_dict`, and compares samples of the weights between steps.
 
-    A sample that differs proves a write. One that is equal proves nothing.
+    A changed sample proves that the weights were modified, but an unchanged sample does not rule
+    that out.
 
     Args:
         shared: The model's shared tensors.
 
     Attributes:
-        sample: The weights after the last step or exchange.
+        sample: A sample of the weights, taken after the last step or exchange.
     """
 
     def __init__(self, shared: Mapping[str, SharedTensor]) -> None:
@@ -59,19 +60,22 @@ class WriteWatch:
         """Raises ConfigError if `load_state_dict` has overwritten trainable shared parameters.
 
         The hook itself does not raise, because a `Trainer` loads its best checkpoint before it
-        tells its callbacks that training has ended.
+        notifies its callbacks that training has ended.
         """
         if self._loaded:
             names = describe_names(sorted(self._loaded), self._shared)
             raise ConfigError(
                 f"the loop has loaded other weights into {names}. Sending them would undo the "
-                "other peers' work. Load a checkpoint before or after the block, and evaluate "
-                "averaged weights in copy.deepcopy(model). If the values are this peer's training, "
-                "as in a target network, write them with parameter.data.copy_(values)"
+                "other peers' work. Load a checkpoint before or after the with block, and "
+                "evaluate averaged weights in copy.deepcopy(model). If the write is part of "
+                "training, as for a target network, use parameter.data.copy_(values)"
             )
 
     def sample_after_step(self, *, is_last: bool) -> None:
-        """Samples a few parameters, or every tensor if later writes would be lost."""
+        """Samples a few parameters, or all dense tensors and buffers after the run's last step.
+
+        The larger sample is needed because any write after the last step would be lost.
+        """
         if is_last:
             modules = (DENSE, BUFFERS)
             tensors = {name: each for name, each in self._shared.items() if each.module in modules}

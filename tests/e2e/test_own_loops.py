@@ -225,7 +225,7 @@ def test_loops_survive_a_pause_a_killed_sidecar_and_a_killed_host(cluster: Local
     sidecar.kill()
     anna.num_kills += 1  # the socket folder of its p2p daemon remains
     cluster.wait_for("a new sidecar", lambda: anna.err.count("takes part in the run") == 2)
-    assert "it is started again" in anna.err
+    assert "was killed; restarting it" in anna.err
     run.wait_for_rounds(1)
 
     log_lengths = {loop.name: len(loop.err) for loop in (anna, ben)}
@@ -291,7 +291,7 @@ def test_an_example_runs_as_its_docstring_says(
     for peer in peers:
         peer.wait_for_success(90)
         assert f"{peer.name}: " in peer.out
-        assert not re.search(r"decentra/\S+: UserWarning|goes on at|further pass", peer.err)
+        assert not re.search(r"decentra/\S+: UserWarning|resumes at|extra pass", peer.err)
         assert f"{script}:" not in peer.err, "a warning names the line of the script"
     run.host.interrupt()
 

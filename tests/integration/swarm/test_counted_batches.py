@@ -232,7 +232,7 @@ def test_each_batch_counts_once_or_a_message_names_it(plan: CountingPlan) -> Non
         names_remedy = "swarm.next_step" in played.notices or "range(EPOCHS)" in played.notices
         assert is_exact or played.complaints or names_remedy
     if played.num_skipped_steps and plan.kind in ("one call", "epochs from 0"):
-        assert f"goes on at this peer's step {played.num_skipped_steps}" in played.notices
+        assert f"resumes at this peer's step {played.num_skipped_steps}" in played.notices
     if not played.num_skipped_steps:
         assert not played.notices
 
@@ -247,7 +247,7 @@ def test_a_script_that_skips_its_epochs_twice_is_told_what_to_write() -> None:
     ("kind", "miscount", "message"),
     [
         ("steps from 0", -2, "more than the 10 steps that it has declared"),
-        ("epochs from 0", -2, "the last 2 batches of this pass are left out"),
+        ("epochs from 0", -2, "the last 2 batches of this pass are skipped"),
         ("epochs from 0", 2, "before the last 2 of the 14 steps"),
     ],
 )

@@ -69,7 +69,7 @@ def test_an_unsupported_optimizer_is_refused() -> None:
         def eval(self) -> None: ...
 
     model = one_weight()
-    with pytest.raises(ConfigError, match="Leave it out"):
+    with pytest.raises(ConfigError, match="Do not pass it to Swarm"):
         Swarm("", model, object())
     with pytest.raises(ConfigError, match="a second copy of the weights"):
         Swarm("", model, ScheduleFree(model.parameters(), lr=0.1))
@@ -78,7 +78,7 @@ def test_an_unsupported_optimizer_is_refused() -> None:
 def test_a_step_cannot_be_counted_twice() -> None:
     model = one_weight()
     swarm = Swarm("", model, torch.optim.SGD(model.parameters(), lr=0.1))
-    with pytest.raises(ConfigError, match=r"leave out swarm\.step"):
+    with pytest.raises(ConfigError, match=r"remove swarm\.step"):
         swarm.step()
 
 
@@ -161,7 +161,7 @@ async def test_a_loop_without_a_total_is_refused_in_a_run_with_epochs(tmp_path: 
             await in_thread(pair.step)
 
 
-@pytest.mark.filterwarnings("ignore:.*(are lost|replace them)")
+@pytest.mark.filterwarnings("ignore:.*(are lost|overwrite these changes)")
 @in_event_loop
 async def test_a_loop_that_trains_past_the_end_still_gets_the_last_weights(tmp_path: Path) -> None:
     model = one_weight()
@@ -197,7 +197,7 @@ async def test_finish_warns_if_the_sidecar_leaves_without_the_last_weights(tmp_p
     model = one_weight()
     async with paired(model, layout_of(model, tmp_path)) as pair:
         await pair.proxy.stop(None, {"reason": "the host is away"})
-        with pytest.warns(UserWarning, match="does not hold the run's last weights: the host is"):
+        with pytest.warns(UserWarning, match="does not hold the run's final weights: the host is"):
             await in_thread(pair.loop.finish)
 
 
@@ -233,14 +233,14 @@ async def test_finish_unfreezes_the_model_and_says_why_it_lacks_the_last_weights
             pair.loop.finish()
         assert model.bias.requires_grad
         pair.loop.finish()
-        with pytest.raises(ConfigError, match="make another one"):
+        with pytest.raises(ConfigError, match="create a new one"):
             pair.loop.join()
 
 
 # A sidecar that is killed.
 
 
-@pytest.mark.filterwarnings("ignore:.*started again")
+@pytest.mark.filterwarnings("ignore:.*restarting it")
 @pytest.mark.parametrize("instruction", [messages.HoldSteps(), messages.StepLimit(0)])
 @in_event_loop
 async def test_the_instructions_of_a_killed_sidecar_end_with_it(
@@ -259,7 +259,7 @@ async def test_the_instructions_of_a_killed_sidecar_end_with_it(
         await pair.proxy.close()
 
 
-@pytest.mark.filterwarnings("ignore:.*started again")
+@pytest.mark.filterwarnings("ignore:.*restarting it")
 @in_event_loop
 async def test_a_new_sidecar_is_asked_for_the_weights_that_the_old_one_owed(tmp_path: Path) -> None:
     model = one_weight()
@@ -278,7 +278,7 @@ async def test_a_new_sidecar_is_asked_for_the_weights_that_the_old_one_owed(tmp_
         await pair.proxy.close()
 
 
-@pytest.mark.filterwarnings("ignore:.*started again")
+@pytest.mark.filterwarnings("ignore:.*restarting it")
 @in_event_loop
 async def test_a_sidecar_restarts_after_the_model_has_lost_a_frozen_tensor(tmp_path: Path) -> None:
     """A peer's frozen experts are replaced when it gets other experts to train."""
