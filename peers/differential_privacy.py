@@ -1,15 +1,16 @@
-"""Differential privacy in a swarm: two peers learn to read digits, and each protects its rows.
+"""Two peers train a digit classifier, and each protects its data with differential privacy.
 
     python peers/differential_privacy.py create my-run   # the organiser, once
     decentra host my-run --uses 2                        # prints an invite for two peers
     python peers/differential_privacy.py INVITE even     # a peer
-    python peers/differential_privacy.py INVITE odd      # another one
+    python peers/differential_privacy.py INVITE odd      # the other peer
 
-Opacus clips the gradient of each row and adds noise (DP-SGD, arXiv 1607.00133). The peer sends
-only what follows from those noisy gradients, so the guarantee also holds against the organiser.
-Each start of this script spends EPSILON again. Read docs/privacy.md before you change it.
+Opacus clips each per-example gradient and adds noise (DP-SGD, arXiv 1607.00133). Everything that
+the peer sends is derived from those noisy gradients, so the guarantee also holds against the
+organiser. Each execution of this script spends the privacy budget EPSILON again. Read
+docs/privacy.md before you modify the script.
 
-Needs `pip install opacus scikit-learn`.
+Requires `pip install opacus scikit-learn`.
 """
 
 import secrets
@@ -37,9 +38,10 @@ TWISTER_WORDS = slice(24, 24 + 624 * 8)
 
 
 def digits(part: str) -> tuple[Tensor, Tensor]:
-    """Returns pictures, [rows, 64], and their labels.
+    """Returns the images, [rows, 64], and their labels.
 
-    The scale is a constant: a mean or variance of the private rows would not be protected.
+    The images are normalised with constants, because a mean or variance computed from the private
+    data would not be protected.
     """
     pictures, labels = load_digits(return_X_y=True)
     rows = ROWS[part]
@@ -51,10 +53,11 @@ def make_model() -> nn.Module:
 
 
 def randomize_generator() -> None:
-    """Fills torch's CPU generator, which draws the batches and the noise, with secret bytes.
+    """Sets the state of torch's CPU generator to secret random bytes.
 
-    Whoever can guess its state can subtract the noise. A seed is not enough: the generator uses
-    only 32 bits of it. `swarm.seed` is known to all peers.
+    This generator samples the batches and the noise, so an attacker who guesses its state can
+    subtract the noise. Seeding is not sufficient, because the generator uses only 32 bits of a
+    seed. Do not use `swarm.seed`, which is known to all peers.
     """
     state = torch.get_rng_state()
     secret = secrets.token_bytes(len(state[TWISTER_WORDS]))
@@ -89,8 +92,8 @@ def make_private(
 def private_step(loss: Tensor, optimizer: DPOptimizer) -> None:
     """Makes one step of DP-SGD."""
     loss.backward()
-    # Clipping does not bound a NaN. Others choose the weights, and could choose some that overflow
-    # on one particular row: the failure of this peer would then reveal that it has that row.
+    # Clipping does not bound NaNs. Other participants could craft weights that overflow on one
+    # particular example, and this peer's failure would then reveal that it has that example.
     for parameter in optimizer.params:
         parameter.grad_sample.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
     optimizer.step()
@@ -108,7 +111,7 @@ def train(invite: str, name: str) -> None:
     try:
         with decentra.Swarm(invite, model, optimizer, name=name) as swarm:
             for pictures, labels in swarm.batches(loader, NUM_STEPS):
-                # The loss has no noise, so it is not given to `swarm.log`.
+                # Do not pass the loss to `swarm.log`, because it is not protected by noise.
                 private_step(cross_entropy(model(pictures), labels), optimizer)
     finally:
         print(f"{name}: spent epsilon {engine.get_epsilon(DELTA):.2f} at delta {DELTA:g}")

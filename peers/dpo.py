@@ -1,10 +1,10 @@
-"""Learns from the preferences of all peers of a run, with TRL's DPOTrainer (arXiv 2305.18290).
+"""Trains on the preference data of all peers in a run, with TRL's DPOTrainer (arXiv 2305.18290).
 
     decentra init liked --model MODEL                 # the organiser, once
     decentra host liked --uses 4                      # prints an invite for four peers
     python peers/dpo.py INVITE my-preferences.jsonl   # each peer
 
-A row has "prompt", "chosen" and "rejected", as texts or as lists of messages.
+Each row has the fields "prompt", "chosen" and "rejected", as strings or as lists of messages.
 """
 
 import sys
@@ -19,7 +19,7 @@ from decentra.train import fetch_run
 
 DEVICE_KEYS = ("use_cpu", "bf16", "fp16", "dataloader_pin_memory")  # chosen for this machine
 ARGUMENTS = {
-    "beta": 0.1,  # all peers should use the same
+    "beta": 0.1,  # use the same value on all peers
     "learning_rate": 5e-5,
     "lr_scheduler_type": "constant",
     "max_steps": 500,
@@ -32,16 +32,16 @@ ARGUMENTS = {
 
 
 def train(invite: str, data: str, callback: decentra.SwarmCallback, **own: Any) -> DPOTrainer:
-    """Trains on a file of JSON lines, and returns the trainer. `own` overrides `ARGUMENTS`."""
+    """Trains on a JSON Lines file, and returns the trainer. `own` overrides `ARGUMENTS`."""
     run = fetch_run(invite)
     plan = run.plan(None, {})
     model = run.model(plan=plan)
     if not isinstance(model, PeftModel):
-        raise SystemExit("this script needs the run of a dense model, made without --full")
+        raise SystemExit("this script needs a run with a dense model, created without --full")
     defaults = run.arguments(None, {}, plan)
     for_device = {key: defaults[key] for key in DEVICE_KEYS if key in defaults}
-    # TRL takes its reference from the model as it is now: the base model, with an empty adapter.
-    # The run's newest adapter arrives in `train`, so a peer that joins late has the same reference.
+    # TRL uses the current model as the reference: the base model with an untrained adapter. The
+    # run's latest adapter is loaded only in `train`, so late joiners have the same reference.
     trainer = DPOTrainer(
         model=model,
         args=DPOConfig(**for_device | ARGUMENTS | own),
@@ -49,7 +49,7 @@ def train(invite: str, data: str, callback: decentra.SwarmCallback, **own: Any) 
         processing_class=run.tokenizer(),
         callbacks=[callback],
     )
-    callback.train(trainer)  # unlike `trainer.train()`, it follows an excuse or a rollback
+    callback.train(trainer)  # like `trainer.train()`, but resumes after an excuse or a rollback
     return trainer
 
 

@@ -1,11 +1,11 @@
-"""Learns from rewards together with the peers of a run, with TRL's GRPOTrainer (arXiv 2402.03300).
+"""Reinforcement learning across the peers of a run, with TRL's GRPOTrainer (arXiv 2402.03300).
 
     decentra init solver --model MODEL              # the organiser, once
     decentra host solver --uses 4                   # prints an invite for four peers
     python peers/grpo.py INVITE my-problems.jsonl   # each peer
 
-A row has a "prompt", which is a list of messages, and the whole number that is its "answer". Each
-peer samples and rewards its own completions. Only changes of the adapter travel.
+Each row has a "prompt", which is a list of messages, and an integer "answer". Each peer samples and
+scores its own completions. Only the adapter's weight changes are sent.
 """
 
 import re
@@ -19,10 +19,10 @@ from trl import GRPOConfig, GRPOTrainer
 import decentra
 from decentra.train import fetch_run
 
-WRONG_NUMBER_REWARD = 0.1  # so that a model that is never right has something to learn
+WRONG_NUMBER_REWARD = 0.1  # provides a learning signal even if no answer is correct
 DEVICE_KEYS = ("use_cpu", "bf16", "fp16", "dataloader_pin_memory")  # chosen for this machine
 ARGUMENTS = {
-    "beta": 0.01,  # the weight of the distance to the reference; all peers should use the same
+    "beta": 0.01,  # the KL penalty coefficient; use the same value on all peers
     "learning_rate": 5e-5,
     "lr_scheduler_type": "constant",
     "max_steps": 500,
@@ -36,7 +36,10 @@ ARGUMENTS = {
 
 
 def reward_last_number(completions: list[Any], answer: list[int], **_: Any) -> list[float]:
-    """Gives 1 to a completion whose last number is the answer, and 0 to one without a number."""
+    """Returns each completion's reward, based on the last number in it.
+
+    The reward is 1 for the correct number, `WRONG_NUMBER_REWARD` for a wrong one, and 0 for none.
+    """
     rewards = []
     for messages, expected in zip(completions, answer, strict=True):
         numbers = re.findall(r"-?\d+", messages[-1]["content"])
@@ -50,16 +53,16 @@ def reward_last_number(completions: list[Any], answer: list[int], **_: Any) -> l
 
 
 def train(invite: str, data: str, callback: decentra.SwarmCallback, **own: Any) -> GRPOTrainer:
-    """Trains on a file of JSON lines, and returns the trainer. `own` overrides `ARGUMENTS`."""
+    """Trains on a JSON Lines file, and returns the trainer. `own` overrides `ARGUMENTS`."""
     run = fetch_run(invite)
     plan = run.plan(None, {})
     model = run.model(plan=plan)
     if not isinstance(model, PeftModel):
-        raise SystemExit("this script needs the run of a dense model, made without --full")
+        raise SystemExit("this script needs a run with a dense model, created without --full")
     defaults = run.arguments(None, {}, plan)
     for_device = {key: defaults[key] for key in DEVICE_KEYS if key in defaults}
-    # TRL takes its reference from the model as it is now: the base model, with an empty adapter.
-    # The run's newest adapter arrives in `train`, so a peer that joins late has the same reference.
+    # TRL uses the current model as the reference: the base model with an untrained adapter. The
+    # run's latest adapter is loaded only in `train`, so late joiners have the same reference.
     trainer = GRPOTrainer(
         model=model,
         reward_funcs=reward_last_number,
@@ -68,7 +71,7 @@ def train(invite: str, data: str, callback: decentra.SwarmCallback, **own: Any) 
         processing_class=run.tokenizer(),
         callbacks=[callback],
     )
-    callback.train(trainer)  # unlike `trainer.train()`, it follows an excuse or a rollback
+    callback.train(trainer)  # like `trainer.train()`, but resumes after an excuse or a rollback
     return trainer
 
 

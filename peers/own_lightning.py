@@ -1,11 +1,11 @@
-"""A LightningModule in a swarm: two peers learn to add, each from numbers of its own range.
+"""PyTorch Lightning: two peers train a model to add numbers, each on a different range of inputs.
 
     python peers/own_lightning.py create my-run   # the organiser, once
     decentra host my-run --uses 2                 # prints an invite for two peers
     python peers/own_lightning.py INVITE small    # a peer
-    python peers/own_lightning.py INVITE large    # another one
+    python peers/own_lightning.py INVITE large    # the other peer
 
-Copy `LightningSwarmCallback` and `SwarmLoader` into your own script. Needs `pip install lightning`.
+Copy `LightningSwarmCallback` and `SwarmLoader` into your script. Requires `pip install lightning`.
 """
 
 import math
@@ -27,7 +27,7 @@ SMALLEST_NUMBER = {"small": 0.0, "large": 1.0}
 
 
 class LightningSwarmCallback(lightning.Callback):
-    """Trains a module with one optimizer in a run. `options` are those of `decentra.Swarm`."""
+    """Connects a module with a single optimizer to a run. `options` are passed to `Swarm`."""
 
     def __init__(self, invite: str, **options: Any) -> None:
         self.invite = invite
@@ -37,13 +37,13 @@ class LightningSwarmCallback(lightning.Callback):
         self, trainer: lightning.Trainer, pl_module: lightning.LightningModule
     ) -> None:
         optimizer = trainer.optimizers[0]
-        num_steps = trainer.estimated_stepping_batches  # not positive and finite if it never ends
+        num_steps = trainer.estimated_stepping_batches  # -1 or inf for unlimited training
         total_steps = int(num_steps) if 0 < num_steps < math.inf else None
         options = {"total_steps": total_steps} | self.options
         self.swarm = decentra.Swarm(self.invite, pl_module, optimizer, **options)
         self.batches_per_step = trainer.accumulate_grad_batches
         self.swarm.join()
-        if self.swarm.is_sync:  # the run says where to go on, and not a checkpoint
+        if self.swarm.is_sync:  # resume at the run's position, not at the checkpoint's
             trainer.fit_loop.epoch_progress.current.reset()
             trainer.fit_loop.epoch_loop.batch_progress.current.reset()
 
@@ -51,8 +51,8 @@ class LightningSwarmCallback(lightning.Callback):
         was_interrupted = self.swarm.next_step != self.swarm.num_steps
         if was_interrupted and not isinstance(trainer.train_dataloader, SwarmLoader):
             raise ConfigError(
-                f"the run goes on at this peer's step {self.swarm.next_step}. To train on its "
-                "rows, write trainer.fit(module, SwarmLoader(callback, loader))"
+                f"the run resumes at this peer's step {self.swarm.next_step}. To skip to that "
+                "step's data, use trainer.fit(module, SwarmLoader(callback, loader))"
             )
         if was_interrupted:
             self._catch_up_schedulers(trainer)
@@ -69,7 +69,7 @@ class LightningSwarmCallback(lightning.Callback):
         self.swarm.leave()
 
     def _catch_up_schedulers(self, trainer: lightning.Trainer) -> None:
-        """Lightning does not step them for the batches and epochs that the run has already."""
+        """Steps the schedulers for the batches and epochs that were skipped when resuming."""
         positions = {"step": self.swarm.next_step, "epoch": trainer.current_epoch}
         for config in trainer.lr_scheduler_configs:
             num_due = positions[config.interval] // config.frequency
@@ -79,9 +79,9 @@ class LightningSwarmCallback(lightning.Callback):
 
 
 class SwarmLoader:
-    """Yields the batches that a synchronous run needs next, also after an interruption.
+    """Wraps a loader so that it resumes at the right batch in a synchronous run.
 
-    With several devices, give the loader a `DistributedSampler` yourself.
+    With several devices, you must add a `DistributedSampler` to the loader yourself.
     """
 
     def __init__(self, callback: LightningSwarmCallback, loader: DataLoader) -> None:
@@ -110,7 +110,7 @@ class Adder(lightning.LightningModule):
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         pairs, sums = batch
-        return mse_loss(self(pairs), sums)  # the swarm counts the examples that `self` gets
+        return mse_loss(self(pairs), sums)  # call `self`, so that the swarm can count the examples
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.AdamW(self.parameters(), lr=3e-3)
@@ -143,7 +143,7 @@ def train(invite: str, size: str) -> None:
     trainer.fit(module, SwarmLoader(callback, loader))
 
     errors = [f"{rms_error(module, other):.3f} for {other} numbers" for other in SMALLEST_NUMBER]
-    print(f"{size}: wrong by {', '.join(errors)}")
+    print(f"{size}: RMS error {', '.join(errors)}")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Your own training loop in a swarm: each peer sees one style of font, and learns to read both.
+"""A custom training loop: two peers train a letter classifier, each on a different font style.
 
     python peers/own_loop.py create my-run   # the organiser, once
-    decentra host my-run --invite serif,sans # prints an invite for each
+    decentra host my-run --invite serif,sans # prints an invite for each peer
     python peers/own_loop.py INVITE serif    # a peer
-    python peers/own_loop.py INVITE sans     # another one
+    python peers/own_loop.py INVITE sans     # the other peer
 
 Only the lines that mention the swarm are specific to decentra. The fonts come with matplotlib.
 """
@@ -30,7 +30,7 @@ FONTS = {
 
 
 def draw_glyphs(style: str) -> Tensor:
-    """Returns a picture of every letter in every font of a style, [fonts, letters, 1, 24, 24]."""
+    """Returns an image of every letter in every font of a style, [fonts, letters, 1, 24, 24]."""
     folder = Path(matplotlib.get_data_path()) / "fonts" / "ttf"
     glyphs = []
     for font_name in FONTS[style]:
@@ -43,7 +43,7 @@ def draw_glyphs(style: str) -> Tensor:
 
 
 def sample_batch(glyphs: Tensor, batch_size: int = 64) -> tuple[Tensor, Tensor]:
-    """Returns noisy pictures of letters, each shifted by a few pixels, and their labels."""
+    """Returns noisy images of letters, each shifted by a few pixels, and their labels."""
     labels = torch.randint(len(LETTERS), (batch_size,))
     fonts = torch.randint(len(glyphs), (batch_size,))
     shifted = []

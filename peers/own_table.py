@@ -1,11 +1,11 @@
-"""Regression on a table in a swarm: each peer has half of a height map, and both learn all of it.
+"""Tabular regression: two peers each have half of an elevation map, and together learn all of it.
 
     python peers/own_table.py create my-run   # the organiser, once
     decentra host my-run --uses 2             # prints an invite for two peers
     python peers/own_table.py INVITE west     # a peer
-    python peers/own_table.py INVITE east     # another one
+    python peers/own_table.py INVITE east     # the other peer
 
-The table comes with matplotlib: 10,920 rows of longitude, latitude and height around Vancouver.
+The data ships with matplotlib: 10,920 rows of longitude, latitude and elevation around Vancouver.
 """
 
 import sys
@@ -24,7 +24,7 @@ HALVES = ("west", "east")
 
 
 def load_table(half: str) -> tuple[Tensor, Tensor]:
-    """Returns places, [rows, 2] from -1 to 1, and their heights, [rows, 1] in km."""
+    """Returns the coordinates, [rows, 2] from -1 to 1, and their elevations, [rows, 1] in km."""
     heights_m = cbook.get_sample_data("topobathy.npz")["topo"]
     num_rows, num_columns = heights_m.shape
     y, x = np.meshgrid(np.linspace(-1, 1, num_rows), np.linspace(-1, 1, num_columns), indexing="ij")
@@ -35,11 +35,11 @@ def load_table(half: str) -> tuple[Tensor, Tensor]:
 
 
 class HeightMap(nn.Module):
-    """A small network on random Fourier features of the place."""
+    """A small MLP on random Fourier features of the coordinates."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer("frequencies", 4 * torch.randn(2, 64))  # peers get the run's
+        self.register_buffer("frequencies", 4 * torch.randn(2, 64))  # synchronised on joining
         self.layers = nn.Sequential(nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 1))
 
     def forward(self, places: Tensor) -> Tensor:
@@ -65,7 +65,7 @@ def train(invite: str, half: str) -> None:
             optimizer.zero_grad()
 
     errors = [f"{mean_error_m(model, other):.0f} m in the {other}" for other in HALVES]
-    print(f"{half}: wrong by {', '.join(errors)}")
+    print(f"{half}: mean absolute error {', '.join(errors)}")
 
 
 if __name__ == "__main__":

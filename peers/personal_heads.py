@@ -2,7 +2,7 @@
 
     python personal_heads.py
 
-Six peers have few handwritten digits each, and each numbers the ten classes in its own way.
+Each of six peers has a small set of handwritten digits, and its own permutation of the ten labels.
 
 Shapes: B images, D pixels, C classes.
 """
@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import decentra
 
 PEERS = ("anna", "ben", "cleo", "dan", "eva", "finn")
-NUM_TRAINING_IMAGES = 60  # of each peer
+NUM_TRAINING_IMAGES = 60  # per peer
 NUM_EPOCHS = 100
 NUM_SEEDS = 3
 
@@ -57,7 +57,7 @@ def evaluate(model: nn.Module, loader: DataLoader) -> dict[str, float]:
 
 
 def accuracy_of(arm: str, personal: list[str]) -> float:
-    """Returns the mean over the peers and the seeds, each peer on its own test images."""
+    """Returns each peer's accuracy on its own test images, averaged over peers and seeds."""
     torch.manual_seed(0)
     train, test = split_images()
     model = make_model()

@@ -1,9 +1,10 @@
-"""Chats with a library of adapters that llama.cpp's server holds.
+"""Routes each chat message to an adapter from a library, served by llama.cpp's server.
 
     llama-server -m base.gguf --lora clinic.gguf,tutor.gguf
     python route_llama_cpp.py helpers http://127.0.0.1:8080 "What causes gout?" "Is it curable?"
 
-Each adapter's file has its name in the library. docs/model-tools.md says how to convert them.
+Each GGUF file must be named after its adapter in the library. See docs/model-tools.md for how to
+convert the adapters.
 """
 
 import json
@@ -26,12 +27,12 @@ def call(url: str, body: dict[str, Any] | None = None) -> Any:
 def answer(server: str, messages: list[dict[str, str]], adapter: str | None) -> str:
     ids = {Path(each["path"]).stem: each["id"] for each in call(f"{server}/lora-adapters")}
     if adapter is not None and adapter not in ids:
-        sys.exit(f"the server lacks {adapter}.gguf; add it to its --lora")
+        sys.exit(f"the server has not loaded {adapter}.gguf; add it to --lora")
     request = {
         "messages": messages,
         "max_tokens": MAX_ANSWER_TOKENS,
         "temperature": 0,
-        # An empty list would leave all adapters on, so each gets its scale.
+        # An empty list would leave all adapters enabled, so set every scale explicitly.
         "lora": [{"id": ids[name], "scale": float(name == adapter)} for name in ids],
         "cache_prompt": False,  # another adapter may have filled the cache
     }

@@ -1,4 +1,4 @@
-"""Shows what three peers would gain if each has only some of the ten handwritten digits.
+"""Simulates how much three peers gain from training together if each has only some digit classes.
 
     python simulate_digits.py
 

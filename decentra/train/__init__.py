@@ -1,7 +1,8 @@
-"""The recipe that `decentra join` runs, and the parts for training scripts of your own.
+"""The built-in training script (the recipe) and building blocks for custom scripts.
 
-A script gets the model, tokenizer, rows and arguments from `fetch_run`, trains with TRL, and joins
-the run with a `decentra.SwarmCallback`. `recipe.py` is a complete example.
+A script gets its model, tokenizer, dataset and training arguments from `fetch_run`, trains with
+TRL, and joins the run through a `decentra.SwarmCallback`. `recipe.py`, which `decentra join` runs,
+is a complete example.
 """
 
 from decentra.train.rows.preparation import PreparedRows

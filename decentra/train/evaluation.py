@@ -1,4 +1,4 @@
-"""Evaluates the shared model on a peer's held-out rows, and on a general text."""
+"""Evaluates the shared model on a peer's held-out rows, and measures forgetting on general text."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from decentra.devices.plan import DevicePlan
 from decentra.swarm.callback import Evaluator
 
 MAX_PASSAGE_TOKENS = 48
-# Written for decentra, so no model has been trained on them: a story, an explanation, an argument.
+# A story, an explanation and an argument, written for decentra so that no model has seen them.
 GENERAL_PASSAGES = (
     "The last ferry had already left when Marta reached the harbour, so she bought a cup of tea "
     "and asked the man behind the counter whether he knew of a room for the night. He thought for "
@@ -30,11 +30,15 @@ GENERAL_PASSAGES = (
 class GeneralTextLoss:
     """Computes the loss of a trainer's model on `GENERAL_PASSAGES`, in nats per token.
 
-    Shapes: B passages, T tokens, V entries of the vocabulary.
+    Shapes: B passages, T tokens, V vocabulary size.
     """
 
     def __init__(self, trainer: Any) -> None:
-        """`trainer` is an `SFTTrainer`, whose own annotations make its attributes optional."""
+        """Tokenizes the passages.
+
+        `trainer` is an `SFTTrainer`. It is typed as `Any` because TRL annotates its attributes as
+        optional.
+        """
         self._trainer = trainer
         passages = trainer.processing_class(list(GENERAL_PASSAGES))["input_ids"]
         max_length = trainer.args.max_length or MAX_PASSAGE_TOKENS
@@ -56,12 +60,12 @@ class GeneralTextLoss:
 
 
 def make_evaluator(trainer: SFTTrainer, manifest: Manifest, plan: DevicePlan | None) -> Evaluator:
-    """Returns what measures the held-out loss and, of a pretrained model, the forgetting.
+    """Returns an `Evaluator` for the held-out loss and, if the model is pretrained, forgetting.
 
     Args:
-        trainer: Its `eval_dataset` has the held-out rows.
-        manifest: The run that its model comes from.
-        plan: How that model was loaded, if it is known.
+        trainer: The trainer, whose `eval_dataset` contains the held-out rows.
+        manifest: The manifest of the run.
+        plan: The device plan with which the model was loaded, if known.
     """
     held_out: Any = trainer.eval_dataset
     num_held_out_rows = len(held_out or ())

@@ -1,4 +1,4 @@
-"""Reports how many tokens the experts of a `Trainer`'s model get, and how many are idle.
+"""Reports the number of tokens routed to each expert of an MoE, and the number of idle experts.
 
 Shapes: L layers, E experts.
 """
@@ -13,22 +13,23 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 
 from decentra.models.moe.experts import count_routed_tokens, tokens_per_expert
 
-IDLE_FRACTION = 0.1  # an idle expert gets less than this part of an even share of tokens
+IDLE_FRACTION = 0.1  # an expert is idle below this fraction of its layer's mean token count
 IDLE_STEPS = 50  # idle experts are counted over this many steps
 
 
 def count_idle_experts(counts_LE: Tensor) -> int:
-    """Returns how many experts of all layers have less than `IDLE_FRACTION` of an even share."""
+    """Returns the number of experts with less than `IDLE_FRACTION` of their layer's mean count."""
     even_shares_L1 = counts_LE.double().mean(dim=1, keepdim=True)
     return int((counts_LE < IDLE_FRACTION * even_shares_L1).sum())
 
 
 class ExpertTokensCallback(TrainerCallback):
-    """Reads the model's counts from the device, once in each optimizer step.
+    """Reads the model's routed-token counts from the device once per optimizer step.
 
     Args:
-        report_tokens: Gets the total of each expert over all ranks, as a mean over the layers.
-        report_idle: Gets the result of `count_idle_experts` for the last `IDLE_STEPS` steps.
+        report_tokens: Called with each expert's token count, averaged over the layers and
+            multiplied by the number of ranks.
+        report_idle: Called with the result of `count_idle_experts` for the last `IDLE_STEPS` steps.
     """
 
     def __init__(

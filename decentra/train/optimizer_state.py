@@ -1,10 +1,11 @@
-"""Keeps Adam's moments and the loss scale from one start of a peer to the next.
+"""Saves and restores Adam's moments and the loss scale across restarts of a peer.
 
-Without its moments Adam takes full steps again, even for a peer that has little left to learn, and
-that pushes the data of smaller peers out of the model. The moments need not belong to the exact
-weights, so they are also taken after an excuse or a rollback.
+Without its moments, Adam takes full-size steps again even if the peer has nearly converged, which
+makes the model forget the data of smaller peers. The moments do not have to match the exact
+weights, so they are also restored after the peer was excused or the run was rolled back.
 
-Only the first rank touches the disk. The file has whole tensors, so the number of ranks may change.
+Only rank 0 accesses the disk. The file contains unsharded tensors, so the number of ranks may
+change between restarts.
 """
 
 from __future__ import annotations
@@ -43,23 +44,24 @@ MAX_TIME_FRACTION = 0.02
 
 
 def save_interval_s(num_bytes: int, last_save_s: float) -> float:
-    """Returns the time between two saves, from the state's size and the duration of a save."""
+    """Returns the interval between saves, given the state's size and the last save's duration."""
     return max(
         MIN_SAVE_INTERVAL_S, last_save_s / MAX_TIME_FRACTION, num_bytes / OPTIMIZER_BYTES_PER_S
     )
 
 
 class OptimizerFile:
-    """The file with the state of one optimizer. All ranks make the same calls.
+    """The file that stores an optimizer's state. All ranks must make the same calls.
 
-    A file that cannot be read or written gets one message, and raises no error.
+    If the file cannot be read or written, a message is printed once and no error is raised.
 
     Args:
         folder: The peer's state directory.
-        run_id: A file of another run is not used.
-        model: Its parameters' names identify their moments.
-        optimizer: The state of any other than Adam and AdamW is not kept, which is printed.
-        scaler: The `GradScaler`, in fp16.
+        run_id: The run's id. A file from another run is ignored.
+        model: The model, whose parameter names identify the moments in the file.
+        optimizer: The optimizer. Only Adam and AdamW without AMSGrad are supported. For any other
+            optimizer, a message is printed and nothing is saved.
+        scaler: The `GradScaler` in fp16 training, or None.
         ranks: The ranks of this peer.
     """
 
@@ -84,11 +86,11 @@ class OptimizerFile:
         if not self._is_kept:
             activity.print_line(
                 f"the state of {type(optimizer).__name__} is not kept across restarts; "
-                "only that of torch's plain AdamW is"
+                "only torch's Adam and AdamW without amsgrad are supported"
             )
 
     def count_bytes(self) -> int:
-        """Returns the size of the moments of all parameters that are being trained."""
+        """Returns the size in bytes of the moments of all trainable parameters."""
         num_values = sum(each.numel() for each in self._parameters().values() if each.requires_grad)
         return len(MOMENTS) * torch.float32.itemsize * num_values
 
@@ -104,10 +106,10 @@ class OptimizerFile:
             num_bytes = torch.float32.itemsize * sum(each.numel() for each in tensors.values())
             log_path = self._path.with_name(TRAINER_LOG_FILE)
             log_to_file(log_path, "optimizer-saved", seconds=seconds, num_bytes=num_bytes)
-        deque(whole_tensors, maxlen=0)  # each rank joins each gather, also after a failed write
+        deque(whole_tensors, maxlen=0)  # all ranks must join every gather, even if the write failed
 
     def restore(self) -> None:
-        """Gives each parameter that this peer trains its saved moments, if it has finite ones."""
+        """Restores the saved moments of each trainable parameter, if they exist and are finite."""
         trained = {name: each for name, each in self._parameters().items() if each.requires_grad}
         reader = self._open(trained) if self._ranks.is_first and self._is_kept else None
         saved_names = set(reader.keys()) if reader else set()
@@ -126,7 +128,7 @@ class OptimizerFile:
             if all(values.isfinite().all() for values in state.values()):
                 self._set_state(parameter, state)
         loss_scale = float(read(LOSS_SCALE, ()))
-        # A scale below 1 is from steps that all overflowed, and would take hours to recover.
+        # A scale below 1 results from persistent overflows, and would take hours to grow back.
         if self._scaler is not None and 1 <= loss_scale < math.inf:
             self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": loss_scale})
 
@@ -154,14 +156,14 @@ class OptimizerFile:
             if not self._has_reported_failure:
                 activity.print_line(
                     f"cannot save the optimizer's state in {self._path}: {_reason_of(error)}. "
-                    "The training goes on, but a restart will have an older state or none"
+                    "Training continues, but a restart will use an older state or none"
                 )
             self._has_reported_failure = True
             return False
         return True
 
     def _open(self, parameters: dict[str, Tensor]) -> Any:
-        """Returns a reader, or None without a usable file."""
+        """Returns a reader for the file, or None if the file is missing or unusable."""
         shapes: dict[str, tuple[int, ...]] = {LOSS_SCALE: ()}
         for name, parameter in parameters.items():
             shapes |= {f"{name}.{key}": _shape_of(key, parameter) for key in STATE_KEYS}
@@ -171,13 +173,13 @@ class OptimizerFile:
                 raise IntegrityError("it is from another run")
             for name in shapes.keys() & reader.keys():
                 if tuple(reader.get_slice(name).get_shape()) != shapes[name]:
-                    raise IntegrityError(f"its {name} has another shape")
+                    raise IntegrityError(f"its {name} has a different shape")
         except FileNotFoundError:
             return None
         except (OSError, IntegrityError) as error:
             activity.print_line(
                 f"cannot use the optimizer's state in {self._path}: {_reason_of(error)}. "
-                "The training goes on with a new optimizer, and loses no rows"
+                "Training continues with a fresh optimizer state, and no rows are skipped"
             )
             return None
         return reader
@@ -196,10 +198,11 @@ class OptimizerFile:
 
 
 class OptimizerStateCallback(TrainerCallback):
-    """Restores the state when the peer has joined, and saves it now and then and at the end.
+    """Restores the optimizer state after joining, and saves it periodically and at the end.
 
     Args:
-        joining: The callback before this one. When it has joined, the peer's experts are known.
+        joining: The callback that joins the run. It must be registered before this one, because the
+            peer's experts are assigned only when it joins.
         run_id: The run's id.
     """
 
@@ -212,14 +215,14 @@ class OptimizerStateCallback(TrainerCallback):
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        optimizer = kwargs["optimizer"].optimizer  # inside the wrapper of accelerate
+        optimizer = kwargs["optimizer"].optimizer  # unwrap accelerate's optimizer
         assert self._joining.swarm is not None
         folder = self._joining.swarm.state_dir
         scaler = kwargs["optimizer"].scaler
         self._file = OptimizerFile(
             folder, self._run_id, kwargs["model"], optimizer, scaler, self._ranks
         )
-        if not optimizer.state:  # a checkpoint or an earlier `train()` may have given it one
+        if not optimizer.state:  # a checkpoint or an earlier `train()` may have set the state
             with activity.step("loading the optimizer's state"):
                 self._file.restore()
         self._due_at = time.monotonic() + save_interval_s(self._file.count_bytes(), 0.0)

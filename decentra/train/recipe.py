@@ -1,7 +1,7 @@
-"""Trains the model of a run together with its other peers, with TRL's `SFTTrainer`.
+"""Trains a run's model together with the other peers, using TRL's `SFTTrainer`.
 
-This is the one recipe: for fine-tuning and from scratch, dense and MoE, own rows and public data.
-`decentra join` runs it. Copy this file to change how you train:
+This script is the recipe that `decentra join` runs. It covers fine-tuning and pretraining, dense
+and MoE models, and local and public datasets. To customise training, copy this file and run it:
 
     python finetune.py INVITE my-chats.jsonl
 """
@@ -26,21 +26,22 @@ from decentra.train.trainer import ENDLESS_STEPS, PretrainingTrainer, SwarmTrain
 def make_trainer(
     run: Run, peer: PeerConfig, swarm_options: Mapping[str, Any] | None
 ) -> SwarmTrainer:
-    """Returns a trainer whose `train` takes part in the run until it ends.
+    """Returns a trainer whose `train` method joins the run and trains until the run ends.
 
     Args:
-        run: From `fetch_run`.
-        peer: This peer's data and device. Its `sft` overrides the run's arguments of `SFTConfig`.
-        swarm_options: Keyword arguments of `decentra.Swarm`. With None, it trains alone.
+        run: The run, from `fetch_run`.
+        peer: This peer's data and device settings. `peer.sft` overrides the run's `SFTConfig`
+            arguments.
+        swarm_options: Keyword arguments for `decentra.Swarm`, or None to train without peers.
 
     Raises:
-        ConfigError: A setting is wrong, or the model does not fit this machine.
+        ConfigError: A setting is invalid, or the model does not fit in this machine's memory.
         DataError: The data cannot be read, or no row is usable.
     """
     if run.manifest.is_sync and "num_train_epochs" in peer.sft and swarm_options is not None:
         raise ConfigError(
-            f"num_train_epochs: all peers make the run's {run.manifest.stop.epochs:g} epochs; "
-            "leave it out, or try your machine with --max-steps"
+            f"num_train_epochs: all peers train for the run's {run.manifest.stop.epochs:g} epochs; "
+            "remove this setting, or use --max-steps to test your machine"
         )
     if peer.data:
         prepared = run.prepare_rows(peer.data, peer.sft, peer.columns, peer.eval_data)
@@ -57,7 +58,7 @@ def make_trainer(
         stream = public.stream
 
     plan = run.plan(
-        rows if peer.data else None,  # a sample does not show how long the rows of a stream get
+        rows if peer.data else None,  # a stream may contain longer rows than its sample
         peer.sft,
         device=peer.device,
         bits=peer.bits,
@@ -68,7 +69,7 @@ def make_trainer(
         print_adoption_notice(run.manifest, plan)
 
     defaults: dict[str, Any] = {
-        "disable_tqdm": True,  # its bar would count towards `ENDLESS_STEPS`
+        "disable_tqdm": True,  # the progress bar's total would be `ENDLESS_STEPS`
         "do_eval": held_out is not None,
         "lr_scheduler_type": DEFAULT_SCHEDULER,
     }
@@ -95,4 +96,4 @@ if __name__ == "__main__":
     _, peer = identify(invite, PeerConfig(data=tuple(data)))
     trainer = make_trainer(fetch_run(invite), peer, swarm_options={})
     trainer.train()
-    trainer.save_model("tuned-model")  # the last round; `decentra pull` gives the best one
+    trainer.save_model("tuned-model")  # saves the last round; `decentra pull` exports the best one

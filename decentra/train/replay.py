@@ -1,11 +1,11 @@
-"""Keeps a fine-tuned model near its base model on texts that the base model wrote.
+"""Limits forgetting by keeping a fine-tuned model close to its base model on sampled text.
 
-Before it trains, a peer lets the base model answer general questions and continue some openings.
-Every third step then also lowers the KL divergence to the base model on one of these samples
-(self-generated replay, arXiv 2605.26097). The samples have nothing of any peer's rows.
-They are kept in a file, since a large model takes long to draw them.
+Before training, a peer samples from the base model: answers to general questions, and continuations
+of short openings. Every third step then adds the KL divergence from the base model on one sample to
+the loss (self-generated replay, arXiv 2605.26097). The samples do not depend on any peer's data.
+They are cached in a file, because generating them is slow for a large model.
 
-Shapes: T tokens of a sample, N of them sampled, V vocabulary, K likeliest tokens of the base model.
+Shapes: T tokens in a sample, N generated tokens, V vocabulary size, K top tokens of the base model.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ if TYPE_CHECKING:
 
 PERIOD_STEPS = 3
 NUM_SAMPLED_TOKENS = 40
-NUM_KEPT_TOKENS = 64  # K; all other tokens count as one
-MIN_PROBABILITY = 1e-6  # of those others together, which fp32 cannot tell from 0 below this
-# Prose in several languages, and some code. There are as many questions as openings.
+NUM_KEPT_TOKENS = 64  # K; the remaining tokens are merged into one bucket
+MIN_PROBABILITY = 1e-6  # a floor for that bucket, as smaller values are fp32 rounding noise
+# Openings of prose in several languages and of code. The same number of questions is sampled.
 OPENINGS = (
     *("The", "In", "When", "She", "He", "We", "It", "After", "One", "Many", "There", "Scientists"),
     *("Why", "If", "Last", "My", "Der", "Die", "La", "El", "Le", "Il", "def", "import"),
@@ -51,7 +51,7 @@ OPENINGS = (
 
 @dataclass(frozen=True)
 class _Sample:
-    """A text, and the base model's prediction of each of its sampled tokens."""
+    """A sampled text, with the base model's top-K predictions at each generated position."""
 
     tokens_T: Tensor
     likeliest_NK: Tensor
@@ -59,13 +59,14 @@ class _Sample:
 
 
 class Replay:
-    """Samples from a model while it is the base model, and later pulls it back there.
+    """Samples text from the base model, and regularises training towards its predictions.
 
     Args:
-        model: A causal language model.
-        encoder: Has its tokenizer.
-        seed: Decides the samples.
-        folder: Keeps them for later processes. It belongs to one base model in one precision.
+        model: A causal language model. It must equal the base model when `sample` is first called.
+        encoder: The row encoder with the model's tokenizer.
+        seed: The seed for sampling.
+        folder: The directory that caches the samples across restarts. It must be specific to the
+            base model and its precision.
     """
 
     def __init__(
@@ -78,10 +79,10 @@ class Replay:
         self._samples: list[_Sample] | None = None
 
     def sample(self, accelerator: Accelerator) -> None:
-        """Reads or draws the samples, once. Call it on every rank, before any training.
+        """Loads or generates the samples on the first call. Call it on every rank before training.
 
         Raises:
-            IntegrityError: The template or the tokenizer exceeds the limits.
+            IntegrityError: The chat template or the tokenizer exceeds its resource limits.
         """
         if self._samples is not None:
             return
@@ -96,14 +97,14 @@ class Replay:
         num_prompts = sum(map(len, wanted))
         if num_left_out := num_prompts - len(self._samples):
             activity.print_line(
-                f"replay leaves out {num_left_out} prompts, which do not fit max_length or the "
-                "chat template, or overflow, so the model may forget more"
+                f"replay skips {num_left_out} prompts that exceed max_length, do not fit the chat "
+                "template or give non-finite outputs, so the model may forget more"
             )
 
     def add_gradient(self, accelerator: Accelerator, step: int, peer_seed: int) -> None:
-        """Adds the gradient of one sample's divergence, if this step has one. Steps count from 0.
+        """Accumulates the gradient of one sample's KL divergence, once every `PERIOD_STEPS` steps.
 
-        Each peer goes through the samples from another place on.
+        `step` is zero-based. `peer_seed` makes each peer start at a different sample.
         """
         turn, phase = divmod(step + peer_seed, PERIOD_STEPS)
         if phase or not self._samples:
@@ -116,7 +117,7 @@ class Replay:
         accelerator.backward(divergence(sample.base_log_probs_NK, log_probs_NK))
 
     def _path_for(self, batches: list[list[list[int]]], accelerator: Accelerator) -> Path | None:
-        """Names the file after all else that the samples depend on."""
+        """Returns the cache file's path, named by a hash of the inputs that affect the samples."""
         if self._folder is None:
             return None
         dtypes = sorted({str(parameter.dtype) for parameter in self._model.parameters()})
@@ -143,7 +144,7 @@ class Replay:
         return samples
 
     def _encode_prompts(self) -> list[list[list[int]]]:
-        """Returns a batch of openings, and one of questions if the model can chat."""
+        """Returns a batch of openings, and a batch of questions if there is a chat template."""
         encoder = self._encoder
         batches = [[encoder.encode_beginning(text, is_chat=False) for text in OPENINGS]]
         if encoder.tokenizer.chat_template not in (None, PLAIN_TEMPLATE):
@@ -155,12 +156,15 @@ class Replay:
         chat = [{"role": "user", "content": question}]
         try:
             text = render_prompt(self._encoder, PromptFormat("chat", has_reasoning=True), chat)
-        except ConfigError:  # a template may need more, such as a system prompt
+        except ConfigError:  # the template may require more input, such as a system prompt
             return []
         return self._encoder.encode_beginning(text, is_chat=True)
 
     def _is_readable(self, prompt: Sequence[int]) -> bool:
-        """A sample is no longer than a row may be, for which the memory was planned."""
+        """Returns whether a prompt is non-empty, within the vocabulary, and short enough.
+
+        A sample must not exceed `max_length`, because the memory plan assumes that length.
+        """
         encoder = self._encoder
         fits = encoder.max_length is None or len(prompt) + NUM_SAMPLED_TOKENS <= encoder.max_length
         has_embeddings = encoder.vocab_size is None or max(prompt, default=0) < encoder.vocab_size
@@ -173,13 +177,13 @@ class Replay:
         return _Sample(tokens_T, likeliest.indices, likeliest.values)
 
     def _predict(self, tokens_T: Tensor, num_sampled: int) -> Tensor:
-        """Returns the log-probabilities of all tokens at the sampled places, fp32 [N, V]."""
+        """Returns the log-probabilities at the generated positions, fp32 [N, V]."""
         logits_1TV: Tensor = self._model(input_ids=tokens_T[None, :-1], use_cache=False).logits
         return logits_1TV[0, -num_sampled:].float().log_softmax(dim=1)
 
 
 def _write_samples(path: Path, samples: Sequence[_Sample]) -> None:
-    """The file has fp32, which is exact for the ids of up to 16 million tokens."""
+    """Writes the samples to a file in fp32, which is exact for token ids up to 16 million."""
     tensors = {}
     for number, sample in enumerate(samples):
         tensors[f"{number}.tokens"] = sample.tokens_T
@@ -190,11 +194,11 @@ def _write_samples(path: Path, samples: Sequence[_Sample]) -> None:
     try:
         Folder(path.parent).replace(path.name, *parts)
     except (ConfigError, OSError) as error:
-        activity.print_line(f"the next start has to draw the samples for replay again: {error}")
+        activity.print_line(f"cannot cache the replay samples, so a restart will resample: {error}")
 
 
 def _read_samples(path: Path, device: torch.device) -> list[_Sample]:
-    """Returns none if the file is missing or damaged."""
+    """Returns the cached samples, or an empty list if the file is missing or corrupt."""
     try:
         file: Any = open_tensors(path)
     except (IntegrityError, OSError):
@@ -211,7 +215,7 @@ def _read_samples(path: Path, device: torch.device) -> list[_Sample]:
 
 
 def divergence(base_log_probs_NK: Tensor, log_probs_NK: Tensor) -> Tensor:
-    """Returns the mean of KL(base || model) in nats, where all tokens beyond the K count as one."""
+    """Returns the mean KL(base || model) in nats. Tokens outside the top K form a single bucket."""
 
     def with_others(values_NK: Tensor) -> Tensor:
         others_N1 = 1 - values_NK.exp().sum(dim=1, keepdim=True)
@@ -226,12 +230,12 @@ def divergence(base_log_probs_NK: Tensor, log_probs_NK: Tensor) -> Tensor:
 
 
 class ReplayCallback(TrainerCallback):
-    """Adds a `Replay` to a trainer. It has to come before the callback that joins the run.
+    """Adds a `Replay` to a trainer. It must be registered before the callback that joins the run.
 
     Args:
-        replay: Has the trainer's model.
-        accelerator: The trainer's.
-        position: Takes the trainer's steps, and returns the peer's next step and its seed.
+        replay: The `Replay` for the trainer's model.
+        accelerator: The trainer's accelerator.
+        position: Maps the trainer's `global_step` to the peer's next step and the peer's seed.
     """
 
     def __init__(

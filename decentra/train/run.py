@@ -1,4 +1,4 @@
-"""A recipe run as a peer's script sees it: a model, a tokenizer and arguments for TRL."""
+"""Provides a training script with a run's model, tokenizer, data and TRL arguments."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ _ACCUMULATION = "gradient_accumulation_steps"
 _CHECKPOINTING_KEYS = ("activation_checkpointing", "gradient_checkpointing")
 _STRATEGY_ARGUMENTS: dict[Strategy, dict[str, Any]] = {
     "single": {},
-    # The experts of other peers get no gradient.
+    # Experts that are assigned to other peers receive no gradient.
     "ddp": {"ddp_find_unused_parameters": True, "ddp_broadcast_buffers": False},
     "fsdp": {"fsdp": True},
 }
@@ -76,13 +76,14 @@ _STRATEGY_ARGUMENTS: dict[Strategy, dict[str, Any]] = {
 
 @dataclass(frozen=True)
 class Run:
-    """A recipe run, as `fetch_run` returns it.
+    """A run that uses the built-in recipe, as returned by `fetch_run`.
 
     Attributes:
-        folder: The model's small files.
-        manifest: The run's rules.
-        invite: Leads to the model's weights, if the host has them.
-        trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
+        folder: The directory with the model's small files, such as its config and tokenizer.
+        manifest: The run's immutable settings.
+        invite: The invite, which is used to download the weights if the host serves them.
+        trust_tokenizer: Whether to use the run's tokenizer and chat template even if they differ
+            from those on the Hub.
     """
 
     folder: Path
@@ -96,26 +97,28 @@ class Run:
     def model(
         self, bits: int | None = None, plan: DevicePlan | None = None, **arguments: Any
     ) -> Model:
-        """Returns the model to train, and prints the memory that training it takes.
+        """Returns the model to train, and prints how much memory training needs.
 
-        `decentra.Swarm` loads the run's newest weights into it. Of a mixture, it leaves only this
-        peer's experts trainable. With an adapter, `save_pretrained` writes one that PEFT loads.
+        `decentra.Swarm` later loads the run's latest weights into the model. In an MoE, it also
+        freezes the experts that are not assigned to this peer. If the run trains an adapter,
+        `save_pretrained` saves it in PEFT's format.
 
         Args:
-            bits: The precision of frozen weights: 32, 16, 4, or for experts also 8. Default: the
-                highest that fits. A plan has its own.
-            plan: From `plan`. Default: one for the run's share, batch size and length.
-            **arguments: Arguments of `from_pretrained`, such as `attn_implementation`.
+            bits: The precision of frozen weights: 32, 16 or 4, and for experts also 8. Default: the
+                highest precision that fits in memory. Ignored if `plan` is given.
+            plan: A device plan from `Run.plan`. Default: a plan for the run's number of experts per
+                peer, batch size and sequence length.
+            **arguments: Keyword arguments for `from_pretrained`, such as `attn_implementation`.
 
         Raises:
-            ConfigError: The model does not fit this machine. No weights were fetched then.
-            OutOfMemory: It should fit, and does not.
-            IntegrityError: The model is not the one that the run announces.
+            ConfigError: The model does not fit in memory. This is checked before the download.
+            OutOfMemory: The model was estimated to fit, but loading it ran out of memory.
+            IntegrityError: The model does not match the run's manifest.
         """
         with libraries.naming_differences(self.manifest.libraries):
             check_size(self.manifest, load_model_config(self._source))
             if plan is None:
-                # Weights in a precision of the caller's own are not for the plan to refuse.
+                # If the caller sets the precision, the plan must not reject that choice.
                 own_bits = 16 if has_own_precision(arguments) else None
                 plan = self.plan(None, {}, bits=bits or own_bits)
             if not has_own_precision(arguments):
@@ -125,13 +128,13 @@ class Run:
                 return load_run_model(self.manifest, self.folder, plan, **arguments)
 
     def adapted(self, model: PreTrainedModel) -> Model:
-        """Returns a base model that you loaded yourself, with the run's adapter on it.
+        """Adds the run's adapter to a base model that you loaded yourself, and returns the result.
 
         Raises:
             ConfigError: The run has no adapter.
         """
         if not self.manifest.is_adapter:
-            raise ConfigError(f"run '{self.manifest.name}' trains whole weights: take model()")
+            raise ConfigError(f"run '{self.manifest.name}' has no adapter: use model() instead")
         return add_run_adapter(model, self.manifest, self.folder)
 
     @property
@@ -150,25 +153,26 @@ class Run:
 
     @activity.step("loading the tokenizer")
     def tokenizer(self) -> PreTrainedTokenizerBase:
-        """Returns the tokenizer with its chat template. For a model on the Hub it is the Hub's.
+        """Returns the tokenizer with its chat template, loaded from the Hub for a Hub model.
 
         Raises:
-            ConfigError: The run's tokenizer is not the Hub's, and `trust_tokenizer` is not set.
-            IntegrityError: The tokenizer or the template exceeds the limits.
+            ConfigError: The run's tokenizer differs from the Hub's, and `trust_tokenizer` is False.
+            IntegrityError: The tokenizer or the chat template exceeds its resource limits.
         """
         return self._tokenizer
 
     def tokenizer_warning(self) -> str:
-        """Returns a warning if the run's tokenizer differs from the one on the Hub, else ""."""
+        """Returns a warning if the run's tokenizer differs from the Hub's, or an empty string."""
         if self._hub_folder is None:
             return ""
         names = find_tokenizer_differences(self.folder, self._hub_folder)
         if not names:
             return ""
         return (
-            f"run '{self.manifest.name}' has another tokenizer or chat template than "
-            f"{self.manifest.hub}: see {', '.join(names)} in {self.folder}. These files read your "
-            "rows, and can be made so that the organiser reads your text from what you send"
+            f"run '{self.manifest.name}' has a different tokenizer or chat template from "
+            f"{self.manifest.hub}: see {', '.join(names)} in {self.folder}. These files process "
+            "your data, and can be crafted so that the organiser recovers your text from your "
+            "deltas"
         )
 
     @cached_property
@@ -183,8 +187,8 @@ class Run:
         warning = self.tokenizer_warning()
         if warning and not self.trust_tokenizer:
             raise ConfigError(
-                f"{warning}. If you trust the organiser, give 'join' the option "
-                "--trust-tokenizer, or fetch_run the argument trust_tokenizer=True"
+                f"{warning}. If you trust the organiser, run 'join' with the option "
+                "--trust-tokenizer, or call fetch_run with trust_tokenizer=True"
             )
         if warning or self._hub_folder is None:
             return load_tokenizer(self.folder)
@@ -204,20 +208,21 @@ class Run:
     ) -> PreparedRows:
         """Reads, tokenizes and packs this peer's data, and holds out a part for validation.
 
-        The loss counts only the assistant's turns and completions, with their EOS token, unless
-        `assistant_only_loss` is False. Plain text always counts.
+        The loss is computed only on assistant turns and completions, including their EOS token,
+        unless `assistant_only_loss` is False. For plain text, it is computed on all tokens.
 
         Args:
-            data: Files, folders, datasets from `save_to_disk`, or names on the Hugging Face Hub.
-            overrides: This peer's arguments for `trl.SFTConfig`, as for `arguments`.
-            columns: What the columns of a table mean, unless it has a known format.
-            eval_data: Rows to validate on instead, or `["none"]`. None are held out then, as in
-                a run that is to learn its rows by heart.
+            data: Files, directories, datasets from `save_to_disk`, or Hugging Face Hub names.
+            overrides: This peer's `trl.SFTConfig` arguments, as in `arguments`.
+            columns: The role of each column, for a table that is not in a recognised format.
+            eval_data: Separate validation data, or `["none"]` to disable validation. If it is
+                given, or if the run is meant to memorise its data, no rows are held out.
 
         Raises:
             ConfigError: An argument is invalid.
-            DataError: The data cannot be read, no row is usable, or the default length cuts most.
-            IntegrityError: The tokenizer or the template exceeds the limits.
+            DataError: The data cannot be read, no row is usable, or the default `max_length`
+                truncates most rows.
+            IntegrityError: The tokenizer or the chat template exceeds its resource limits.
         """
         encoder = self.row_encoder(overrides)
         check_is_one_split(eval_data)
@@ -231,7 +236,7 @@ class Run:
         return with_validation_rows(prepared, validation)
 
     def row_encoder(self, overrides: Mapping[str, Any]) -> RowEncoder:
-        """Returns what `prepare_rows` encodes with, and raises as it does."""
+        """Returns the encoder that `prepare_rows` uses. See that method for the possible errors."""
         arguments = self._merge_arguments(None, overrides)
         vocab_size = self.manifest.model.size.vocab_size
         return make_encoder(self.tokenizer(), arguments, self.folder, vocab_size)
@@ -248,19 +253,20 @@ class Run:
         num_experts: int | None = None,
         strategy: Strategy | None = None,
     ) -> DevicePlan:
-        """Returns how this process should train on its machine, for `model` and `arguments`.
+        """Returns a device plan for this process, to be passed to `model` and `arguments`.
 
         Args:
-            rows: This peer's prepared rows. Others, or None, are assumed to have the full length.
-            overrides: This peer's arguments for `trl.SFTConfig`.
+            rows: This peer's rows from `prepare_rows`. For None or any other dataset, the plan
+                assumes the maximum sequence length.
+            overrides: This peer's `trl.SFTConfig` arguments.
             device: "auto", "cpu", "mps", "cuda" or "cuda:N".
-            bits: The precision of frozen weights; default: the highest that fits.
-            num_experts: The size of its share of the experts; default: the run's.
-            strategy: How the ranks of torchrun hold the model; default: "ddp" where it fits.
+            bits: The precision of frozen weights. Default: the highest that fits in memory.
+            num_experts: The number of experts that this peer trains. Default: the run's setting.
+            strategy: The parallelism strategy under torchrun. Default: "ddp" if the model fits.
 
         Raises:
-            ConfigError: The machine lacks the device, or the model does not fit.
-            IntegrityError: The model is not the one that the run announces.
+            ConfigError: The device is not available, or the model does not fit in memory.
+            IntegrityError: The model does not match the run's manifest.
         """
         with libraries.naming_differences(self.manifest.libraries):
             check_size(self.manifest, load_model_config(self._source))
@@ -281,10 +287,10 @@ class Run:
         return plan_process(self.manifest, request)
 
     def _required_checkpointing(self, overrides: Mapping[str, Any]) -> bool | None:
-        """Returns None if neither the peer nor the model decides."""
+        """Returns whether activation checkpointing must be on or off, or None if either works."""
         is_wanted = any(overrides.get(key) for key in _CHECKPOINTING_KEYS)
         has_early_exits = self.manifest.model.early_exits
-        if is_wanted and has_early_exits:  # their hooks are gone when a layer is computed again
+        if is_wanted and has_early_exits:  # the exit hooks are absent during recomputation
             raise ConfigError("a run with early exits cannot checkpoint activations")
         if has_early_exits or any(key in overrides for key in _CHECKPOINTING_KEYS):
             return is_wanted
@@ -296,13 +302,15 @@ class Run:
     ) -> dict[str, Any]:
         """Returns the arguments for `trl.SFTConfig`.
 
-        `num_train_epochs` is the run's budget, or 1 if that is not in epochs.
+        `num_train_epochs` is the run's number of epochs, or 1 if its budget is not in epochs.
 
         Args:
-            rows: This peer's dataset, or None if it is not known yet.
-            overrides: This peer's arguments. They go before the run's and the defaults.
-            plan: From `plan`; it may split the batch. Without one, the batch stays whole, and an
-                accelerator checkpoints activations.
+            rows: This peer's dataset, or None if it is not available yet.
+            overrides: This peer's arguments. They take precedence over the run's arguments and the
+                defaults.
+            plan: A device plan from `Run.plan`, which may split the batch into micro-batches.
+                Without a plan, the batch is not split, and activation checkpointing is enabled on
+                accelerators.
 
         Raises:
             ConfigError: An argument is invalid.
@@ -331,12 +339,12 @@ class Run:
         check_arguments(overrides)
         arguments = {**self._default_arguments(), **(self.manifest.sft or {}), **overrides}
         if self.manifest.stop.epochs is not None and _BATCH_SIZE not in overrides:
-            # A peer counts by its steps, so their number must not depend on its devices.
+            # Peers are weighted by their steps, so the step count must not depend on the devices.
             arguments[_BATCH_SIZE] = math.ceil(self.manifest.batch_size / Ranks.connect().num_ranks)
-        if "max_length" in overrides:  # `init` has limited the run's
+        if "max_length" in overrides:  # `init` has already limited the run's `max_length`
             arguments = limit_length(load_model_config(self.folder), arguments, SFT_MAX_LENGTH)
         if is_prepared(rows):
-            arguments["assistant_only_loss"] = False  # the labels already say what counts
+            arguments["assistant_only_loss"] = False  # the labels are already masked
             arguments.setdefault("dataset_kwargs", {"skip_prepare_dataset": True})
         return arguments
 
@@ -346,35 +354,36 @@ class Run:
             "num_train_epochs": self.manifest.stop.epochs or 1,
             "save_strategy": "no",
             "report_to": "none",
-            "logging_nan_inf_filter": False,  # it would hide that the training diverges
-            "prediction_loss_only": True,  # the logits of the held-out rows would fill the memory
+            "logging_nan_inf_filter": False,  # the filter would hide divergence
+            "prediction_loss_only": True,  # keeping the held-out logits would exhaust memory
         }
 
 
 def _precision_arguments(precision: Precision, overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the defaults of `SFTConfig` for a device. Only a CPU computes in fp32."""
+    """Returns the `SFTConfig` defaults for a precision. fp32 implies training on a CPU."""
     has_own_choice = overrides.get("bf16") or overrides.get("fp16")
     return {
         "use_cpu": precision == "fp32",
         "bf16": precision == "bf16" and not has_own_choice,
         "fp16": precision == "fp16" and not has_own_choice,
-        "pad_to_multiple_of": None if precision == "fp32" else "auto",  # it only slows a CPU
-        "dataloader_pin_memory": False,  # a batch of tokens is too small to gain from it
+        "pad_to_multiple_of": None if precision == "fp32" else "auto",  # padding slows down a CPU
+        "dataloader_pin_memory": False,  # token batches are too small to benefit
     }
 
 
 def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
-    """Returns the run that an invite leads to.
+    """Returns the run for an invite, downloading its manifest and small files if necessary.
 
-    The pretrained weights are downloaded later, by `Run.model`, from the Hub or from the host.
+    `Run.model` downloads the pretrained weights later, from the Hub or from the host.
 
     Args:
-        invite: The invite that `decentra host` printed, or a file that holds it.
-        trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
+        invite: The invite printed by `decentra host`, or the path of a file that contains it.
+        trust_tokenizer: Whether to use the run's tokenizer and chat template even if they differ
+            from those on the Hub.
 
     Raises:
-        ConfigError: The run cannot be fetched, or its peers bring their own model.
-        VersionMismatch: A library is older or newer than decentra allows.
+        ConfigError: The run cannot be fetched, or it was created for a custom model.
+        VersionMismatch: An installed library has a version that decentra does not support.
     """
     libraries.check_supported()
     invite = os.fspath(invite)
@@ -395,15 +404,15 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
 
 @contextmanager
 def open_local_run(source: RunDir, *, with_weights: bool) -> Iterator[Run]:
-    """Yields the run in an organiser's folder as a peer would fetch it. It needs no host.
+    """Yields a `Run` from an organiser's run directory, like `fetch_run` but without a host.
 
     Args:
-        source: The run's folder, which stays as it is.
-        with_weights: Also copy the frozen weights, which only `Run.model` needs.
+        source: The run's directory, which is not modified.
+        with_weights: Whether to also copy the frozen weights, which only `Run.model` needs.
 
     Raises:
-        ConfigError: The folder holds no run, or one whose peers bring their own model.
-        IntegrityError: One of its files is missing or damaged.
+        ConfigError: The directory contains no run, or a run that was created for a custom model.
+        IntegrityError: One of the run's files is missing or corrupt.
     """
     manifest = source.manifest()
     _check_is_recipe(manifest)
@@ -423,13 +432,16 @@ def open_local_run(source: RunDir, *, with_weights: bool) -> Iterator[Run]:
 def _check_is_recipe(manifest: Manifest) -> None:
     if manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
-            f"run '{manifest.name}' trains a model that its peers bring: "
-            "put decentra.Swarm(INVITE, model, optimizer) around your own loop"
+            f"run '{manifest.name}' trains a custom model: "
+            "wrap your training loop in decentra.Swarm(INVITE, model, optimizer)"
         )
 
 
 def fetch_in_subprocess(invite: str, *options: str) -> None:
-    """Runs `decentra fetch-model`. gRPC must stay out of processes that fork DataLoaders."""
+    """Runs `decentra fetch-model` in a subprocess.
+
+    gRPC must not be loaded in a process that forks `DataLoader` workers.
+    """
     argument = invite
     stdin = ""
     if is_invite(invite):  # other users of the machine can read the arguments of a process
@@ -438,4 +450,4 @@ def fetch_in_subprocess(invite: str, *options: str) -> None:
     command = [sys.executable, "-P", "-m", "decentra.cli.main", "fetch-model", argument, *options]
     result = subprocess.run(command, input=stdin, text=True, stdout=subprocess.DEVNULL)
     if result.returncode != 0:
-        raise ConfigError("the run's model could not be fetched; the line above says why")
+        raise ConfigError("the run's model could not be fetched; see the error above")

@@ -1,6 +1,6 @@
-"""Runs the recipe as `decentra join` does.
+"""Runs the built-in training script (the recipe) for `decentra join`.
 
-It prints the progress to stderr, and turns the first Ctrl-C into an orderly end.
+It prints progress to stderr, and shuts down gracefully on the first Ctrl-C.
 """
 
 from __future__ import annotations
@@ -44,14 +44,15 @@ PROGRESS_INTERVAL_S = 5.0  # below `activity.MAX_SILENCE_S`, with time for one m
 
 @dataclass(frozen=True)
 class TrainingOutcome:
-    """The result of the recipe.
+    """The result of running the recipe.
 
     Attributes:
-        swarm: The swarm, which is over. It has the peer's result and held-out losses.
-        num_steps: The optimizer steps of this process.
-        losses: The finite training losses from all over the training, oldest first.
-        signal_name: The signal that ended the training, such as "Ctrl-C"; empty without one.
-        own_rows_loss: Without held-out rows, the final model's loss on this peer's training rows.
+        swarm: The finished swarm, with the peer's result and held-out losses.
+        num_steps: The number of optimizer steps in this process.
+        losses: The finite training losses that were logged, oldest first.
+        signal_name: The signal that ended training, such as "Ctrl-C", or an empty string.
+        own_rows_loss: The final model's loss on this peer's training rows. It is measured only if
+            the peer has no held-out rows.
     """
 
     swarm: TrainerSwarm
@@ -62,7 +63,7 @@ class TrainingOutcome:
 
 
 class _SignalHandler:
-    """Leaves after a last exchange at the first signal, and at once at a later Ctrl-C."""
+    """Stops training gracefully on the first signal, and exits immediately on a later Ctrl-C."""
 
     def __init__(self) -> None:
         self.training: SwarmCallback | None = None
@@ -72,16 +73,16 @@ class _SignalHandler:
 
     def _on_signal(self, number: int, _frame: object) -> None:
         if self.signal_name and number == signal.SIGTERM:
-            return  # a rank gets it from systemd, and again from its launcher
+            return  # a rank receives SIGTERM from systemd, and again from its launcher
         if self.signal_name or self.training is None:  # without a swarm there is nothing to save
             interrupts.end()
         self.signal_name = interrupts.SIGNAL_NAMES[signal.Signals(number)]
         self.training.stop(self.signal_name)
-        activity.print_line("leaving after this step; Ctrl-C leaves at once")
+        activity.print_line("leaving after this step; press Ctrl-C to exit immediately")
 
 
 class _ProgressPrinter(TrainerCallback):
-    """Prints a line every few seconds, however long a step takes."""
+    """Prints a progress line at intervals measured in seconds rather than in steps."""
 
     def __init__(self, describe: Callable[[], Iterable[str]], first_step: int) -> None:
         self._describe = describe
@@ -108,10 +109,10 @@ class _ProgressPrinter(TrainerCallback):
 
 
 def train_with_progress(trainer: SwarmTrainer, describe: Callable[[], Iterable[str]]) -> None:
-    """Runs a trainer, and prints its step, its loss and what `describe` returns to stderr.
+    """Runs a trainer, and prints the step, the loss and the output of `describe` to stderr.
 
     Raises:
-        OutOfMemory: A step did not fit the device.
+        OutOfMemory: The device ran out of memory during a step.
     """
     trainer.remove_callback(PrinterCallback)  # it prints dictionaries to stdout
     trainer.add_callback(_ProgressPrinter(describe, trainer.first_step))
@@ -121,7 +122,7 @@ def train_with_progress(trainer: SwarmTrainer, describe: Callable[[], Iterable[s
 
 
 def _describe_swarm(swarm: TrainerSwarm | None) -> Iterator[str]:
-    assert swarm is not None, "it has joined before its first step"
+    assert swarm is not None, "the trainer joins the run before its first step"
     metrics = swarm.metrics()
     if "swarm/rounds" in metrics:
         counts = f"rounds {metrics['swarm/rounds']:.0f}, peers {metrics['swarm/peers']:.0f}"
@@ -139,16 +140,16 @@ def run_recipe(
     sidecar: SidecarProcess | None,
     restart_options: SidecarOptions,
 ) -> TrainingOutcome:
-    """Trains until the run is over, the peer has made its steps, or a signal arrives.
+    """Trains until the run ends, the peer has completed its steps, or a signal arrives.
 
     Args:
-        invite: The invite or its file, as `fork_sidecar` got it.
+        invite: The invite or the path of its file, as passed to `fork_sidecar`.
         config: This peer's settings.
-        sidecar: From `fork_sidecar`; None on other ranks than the first.
-        restart_options: For a new sidecar, in case this one is killed.
+        sidecar: The process from `fork_sidecar`, or None on ranks other than 0.
+        restart_options: The options for starting a new sidecar if this one is killed.
 
     Raises:
-        OutOfMemory: The model or a step did not fit the device.
+        OutOfMemory: The device ran out of memory while loading the model or during a step.
         DecentraError: The peer cannot train, or its sidecar has failed.
     """
     signals = _SignalHandler()
@@ -162,7 +163,7 @@ def run_recipe(
         if not signals.signal_name:
             raise
         if sidecar is not None:
-            sidecar.close(ABORT_TIMEOUT_S)  # the signal came while the swarm was joining
+            sidecar.close(ABORT_TIMEOUT_S)  # the signal arrived while the swarm was joining
         interrupts.end()
     if not swarm.result and not signals.signal_name:
         raise swarm.make_error()
@@ -193,16 +194,20 @@ def _train(trainer: SwarmTrainer) -> TrainerSwarm:
     train_with_progress(trainer, lambda: _describe_swarm(trainer.swarm))
     swarm = trainer.swarm
     assert swarm is not None
-    if trainer.eval_dataset is not None and not swarm.is_sync:  # that validates before its end
+    # A sync run has already validated its final weights.
+    if trainer.eval_dataset is not None and not swarm.is_sync:
         swarm.evaluate(lambda: float(trainer.evaluate()["eval_loss"]))
     return swarm
 
 
 def _evaluate_own_rows(trainer: SwarmTrainer, swarm: TrainerSwarm) -> float | None:
-    """A peer that is too small to hold rows out is the likeliest to be served badly."""
+    """Returns the final model's loss on a sample of the training rows, if none are held out.
+
+    A peer with too few rows for a validation split is the most likely to get a poor fit.
+    """
     if trainer.eval_dataset is not None or not swarm.has_last_weights:
         return None
-    rows = trainer.train_dataset  # there may be many copies of each
+    rows = trainer.train_dataset  # may contain many copies of each row
     sample = rows.select(evenly_spaced_indices(len(rows), MAX_SCORED_OWN_ROWS).tolist())
     with activity.step("evaluating the shared model"):
         return float(trainer.evaluate(sample)["eval_loss"])
@@ -210,14 +215,14 @@ def _evaluate_own_rows(trainer: SwarmTrainer, swarm: TrainerSwarm) -> float | No
 
 @contextmanager
 def wrapping_libraries() -> Iterator[None]:
-    """Hides the progress bars of the libraries, and turns their errors into ours."""
+    """Disables the libraries' progress bars, and converts their errors to decentra's errors."""
     datasets.disable_progress_bars()
     logging.disable_progress_bar()
     try:
         yield
     except (ValueError, TypeError, LookupError, AttributeError) as error:
         if is_raised_by_decentra(error):
-            raise  # a bug of ours, not arguments or rows that TRL cannot use
+            raise  # this is a bug in decentra, not an invalid argument or row
         reason = f"{type(error).__name__}: {str(error)[:1000]}"
         raise ConfigError(f"TRL cannot train this: {reason}") from error
     except RuntimeError as error:
@@ -227,7 +232,10 @@ def wrapping_libraries() -> Iterator[None]:
 
 
 def ask_about_tokenizer(invite: str) -> bool:
-    """Returns whether the user accepts a tokenizer that is not the Hub's. It needs a terminal."""
+    """Asks the user whether to trust the run's tokenizer, if it differs from the one on the Hub.
+
+    Returns False without asking if the tokenizers match or there is no terminal.
+    """
     if not activity.can_ask():
         return False
     warning = fetch_run(invite).tokenizer_warning()

@@ -1,4 +1,4 @@
-"""The learning rate as a function of a run's progress. The curves are those of transformers."""
+"""The learning rate schedules of transformers, applied as a function of a run's progress."""
 
 from __future__ import annotations
 
@@ -14,20 +14,21 @@ from decentra.config.sections import InnerSpec
 from decentra.config.stages import DEFAULT_SCHEDULER, MIN_LR_FACTOR
 from decentra.errors import ConfigError
 
-CURVE_STEPS = 10_000  # a whole run, for the curves and for steps in `lr_scheduler_kwargs`
+# The nominal length of a run. Step counts in `lr_scheduler_kwargs` are relative to this length.
+CURVE_STEPS = 10_000
 DEFAULT_INNER = InnerSpec()
 
 
 class Schedule:
-    """Computes the factor on the peak learning rate.
+    """Computes the multiplier of the peak learning rate.
 
     Args:
-        arguments: Of `SFTConfig`. `warmup_steps` below 1 is a fraction of the run, and otherwise
-            a number of the peer's steps.
-        inner: The run's settings, with the length and the floor of the default decay.
+        arguments: The `SFTConfig` arguments. `warmup_steps` is a fraction of the run if it is below
+            1, and otherwise a number of this peer's steps.
+        inner: The run's inner optimizer settings, with the default decay's length and final value.
 
     Raises:
-        ConfigError: `lr_scheduler_type` is not a function of the progress, or lacks an argument.
+        ConfigError: `lr_scheduler_type` is not a function of progress, or an argument is missing.
     """
 
     def __init__(self, arguments: Mapping[str, Any], inner: InnerSpec = DEFAULT_INNER) -> None:
@@ -52,14 +53,14 @@ class Schedule:
             raise ConfigError(f"lr_scheduler_type={name}: {error}") from None
         if not isinstance(scheduler, LambdaLR):
             raise ConfigError(
-                f"lr_scheduler_type={name} does not follow the run's progress; "
-                f"take one that does, such as {DEFAULT_SCHEDULER}, linear or cosine"
+                f"lr_scheduler_type={name} is not a function of the run's progress; "
+                f"use a scheduler such as {DEFAULT_SCHEDULER}, linear or cosine"
             )
         self._curve = scheduler.lr_lambdas[0]
         self._warmup_steps: float = max(1, warmup)
 
     def curve(self, progress: float) -> float:
-        """Returns the factor after the warm-up, at a progress of the first stage from 0 to 1."""
+        """Returns the multiplier at a first-stage progress in [0, 1], ignoring warm-up steps."""
         on_curve: float = self._curve(round(min(1.0, progress) * CURVE_STEPS))
         return max(MIN_LR_FACTOR, on_curve)
 
@@ -70,13 +71,13 @@ class Schedule:
         lr_factor: float = 1.0,
         stage_lr_factor: float | None = None,
     ) -> float:
-        """Returns the factor for a peer's next step. It is never zero.
+        """Returns the multiplier for a peer's next step. It is never zero.
 
         Args:
-            num_steps: The steps that the peer has made in the run.
+            num_steps: The number of steps that the peer has completed in the run.
             progress: The run's progress, from 0 to 1.
             lr_factor: See `Swarm.lr_factor`.
-            stage_lr_factor: In a later stage of the run, this replaces the curve.
+            stage_lr_factor: The multiplier that replaces `curve` after the run's first stage.
         """
         warmup = min(1.0, (num_steps + 1) / self._warmup_steps)
         return lr_factor * warmup * (stage_lr_factor or self.curve(progress))
@@ -86,9 +87,9 @@ class ProgressScheduler(LambdaLR):
     """Applies a `Schedule` to an optimizer.
 
     Args:
-        optimizer: Its groups have the peak rate.
-        schedule: Computes the factor on that rate.
-        position: Takes the steps of this scheduler, and returns the arguments of `Schedule.factor`.
+        optimizer: The optimizer, with its parameter groups set to the peak learning rate.
+        schedule: The schedule that computes the multiplier of that learning rate.
+        position: Maps this scheduler's step count to the arguments of `Schedule.factor`.
     """
 
     def __init__(
@@ -100,11 +101,11 @@ class ProgressScheduler(LambdaLR):
         super().__init__(optimizer, lambda num_steps: schedule.factor(*position(num_steps)))
 
     def refresh(self) -> None:
-        """Sets the rate anew without counting a step, for when the position has changed."""
+        """Recomputes the learning rate without stepping. Call it when the position has changed."""
         factor = self.lr_lambdas[0](self.last_epoch)
         for group in self.optimizer.param_groups:
             group["lr"] = factor * group["initial_lr"]
 
     def get_last_lr(self) -> list[Any]:
-        """Returns the present rate of each group, which the `Trainer` logs."""
+        """Returns the current learning rate of each parameter group, which the `Trainer` logs."""
         return [group["lr"] for group in self.optimizer.param_groups]

@@ -1,4 +1,4 @@
-"""How a peer cuts its rows into optimizer steps. No I/O."""
+"""Computes a peer's batch size and number of optimizer steps per epoch. No I/O."""
 
 from __future__ import annotations
 
@@ -7,18 +7,19 @@ from dataclasses import dataclass
 
 from decentra.config.sections import StopSpec
 
-MIN_EPOCH_STEPS = 15  # fewer rows repeat within an epoch, so that a handful of facts is learnt
+# A smaller dataset is repeated within each epoch, so that the model can learn from very few rows.
+MIN_EPOCH_STEPS = 15
 
 
 @dataclass(frozen=True)
 class StepSize:
-    """The optimizer steps of one peer.
+    """The batch size, learning rate and epoch length of one peer.
 
     Attributes:
-        micro_batch_size: The rows of a forward pass on one rank.
-        num_micro_batches: The passes of a step.
-        learning_rate: The peak of the schedule.
-        steps_per_epoch: The steps of a pass through the peer's rows.
+        micro_batch_size: The number of rows per forward pass on one rank.
+        num_micro_batches: The number of gradient accumulation steps.
+        learning_rate: The peak learning rate.
+        steps_per_epoch: The number of optimizer steps in one pass over the peer's rows.
     """
 
     micro_batch_size: int
@@ -27,11 +28,12 @@ class StepSize:
     steps_per_epoch: int
 
     def filling_slices(self, stop: StopSpec) -> StepSize:
-        """Returns more and smaller steps for the same rows, if a slice would be empty.
+        """Returns a `StepSize` with smaller batches if the peer has fewer steps than rounds.
 
-        An empty slice wastes a round, and its peer does not help to bound a hostile delta. The
-        rate falls with the root of the batch size, as Adam needs (arXiv 2205.10287). A step has at
-        least one row on each rank, so very many rounds still leave slices empty.
+        A round without local steps is wasted, and the peer then does not help to bound a malicious
+        delta. The learning rate is scaled with the square root of the batch size, as is appropriate
+        for Adam (arXiv 2205.10287). A step needs at least one row per rank, so a run with very many
+        rounds can still have rounds without steps.
         """
         if stop.epochs is None or stop.epochs * self.steps_per_epoch >= stop.num_slices:
             return self

@@ -1,8 +1,9 @@
-"""TRL's `SFTTrainer` on the clock of a run.
+"""A subclass of TRL's `SFTTrainer` that is driven by a run's progress.
 
-A `Trainer` counts its own steps towards a known total. In a run, the log says how far the training
-is. So three things differ: the rows are an endless stream that begins at the peer's place, the
-learning rate follows the run's progress, and the run's end stops the training.
+A regular `Trainer` counts its own steps towards a known total. In a run, the shared log determines
+the progress instead. This leads to three differences: the data is an infinite stream that starts at
+the peer's current position, the learning rate follows the run's progress, and training stops when
+the run ends.
 """
 
 from __future__ import annotations
@@ -44,31 +45,32 @@ from decentra.train.step_size import MIN_EPOCH_STEPS, StepSize
 if TYPE_CHECKING:
     from datasets import Dataset
 
-ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
+ENDLESS_STEPS = 1_000_000_000  # effectively unlimited; the trainer stops when the run ends
 
 Row = dict[str, Any]
 
 
 class SwarmTrainer(SFTTrainer):
-    """An `SFTTrainer` that takes part in a run.
+    """An `SFTTrainer` that trains together with the other peers of a run.
 
     Args:
-        run: The run that the model and the arguments come from.
-        plan: The plan that they follow.
-        stream: Yields the rows of a public dataset. `train_dataset` is then only a sample.
-        prompt_format: The format of the rows. The run and each saved model record it.
-        swarm_options: Keyword arguments of `TrainerSwarm`. With None, it trains alone for
-            `max_steps`.
-        **arguments: Those of `SFTTrainer`.
+        run: The run that provides the model and the training arguments.
+        plan: The device plan that was used for the model and the arguments.
+        stream: Yields the rows of a public dataset. If given, `train_dataset` is only a sample.
+        prompt_format: The format of the rows. It is recorded in the run and with each saved model.
+        swarm_options: Keyword arguments for `TrainerSwarm`. If None, the trainer runs standalone
+            for `max_steps` steps.
+        **arguments: Keyword arguments for `SFTTrainer`.
 
     Attributes:
-        steps_per_epoch: The optimizer steps of a pass through this peer's rows; None for a stream.
-        first_step: While it trains alone, the steps of earlier processes. `max_steps` come on top.
-        replay: Works against forgetting, if the run has `inner.replay`.
-        swarm_callback: Joins the run when the training begins; None while it trains alone.
+        steps_per_epoch: The number of optimizer steps per epoch, or None for a stream.
+        first_step: In standalone training, the number of steps completed by earlier processes.
+            The trainer makes `max_steps` additional steps.
+        replay: The regulariser against forgetting, or None unless the run sets `inner.replay`.
+        swarm_callback: The callback that joins the run, or None in standalone training.
 
     Raises:
-        ConfigError: An argument would have no effect, or the ranks of a job have different rows.
+        ConfigError: An argument would have no effect, or the ranks have different datasets.
     """
 
     # The base class types these as optional, or without the fields of `SFTConfig`.
@@ -102,7 +104,7 @@ class SwarmTrainer(SFTTrainer):
             arguments["model"]
         )
         if self._balances_layers:
-            args.router_aux_loss_coef = 0.0  # this switches off TRL's loss, which pools the layers
+            args.router_aux_loss_coef = 0.0  # disables TRL's version, which pools all layers
         super().__init__(**arguments)
         args.router_aux_loss_coef = self.args.router_aux_loss_coef = chosen_weight
         is_pretrained = run.manifest.model.is_pretrained
@@ -117,7 +119,8 @@ class SwarmTrainer(SFTTrainer):
         _check_same_rows(self.train_dataset, self.eval_dataset)
         _train_in_fp32(self.model)
         if self.args.world_size > 1 and not self.manifest.is_adapter:
-            unfreeze_experts(self.model)  # DDP and FSDP2 note all shapes before the share is known
+            # DDP and FSDP2 record all shapes before this peer's experts are assigned.
+            unfreeze_experts(self.model)
 
         if swarm_options is not None:
             self._warn_of_other_step_size()
@@ -141,7 +144,8 @@ class SwarmTrainer(SFTTrainer):
             self.replay = Replay(self.model, encoder, self.manifest.seed, folder)
             self.add_callback(ReplayCallback(self.replay, self.accelerator, self._step_and_seed))
 
-        self._own_steps = math.inf  # it leaves at the end of the slice that has the last of them
+        # This peer's own step limit. The peer finishes the round in which it reaches the limit.
+        self._own_steps = math.inf
         self.swarm_callback = None
         if swarm_options is not None:
             if self.manifest.is_sync:
@@ -165,19 +169,19 @@ class SwarmTrainer(SFTTrainer):
 
     @property
     def swarm(self) -> TrainerSwarm | None:
-        """The swarm, from the beginning of the training on. None while it trains alone."""
+        """The swarm, or None before training begins and in standalone training."""
         return None if self.swarm_callback is None else self.swarm_callback.swarm
 
     @property
     def rows_per_step(self) -> int:
-        """The rows of an optimizer step, over all ranks."""
+        """The number of rows per optimizer step, summed over all ranks."""
         args = self.args
         return int(
             args.per_device_train_batch_size * args.gradient_accumulation_steps * args.world_size
         )
 
     def step_size_for(self, num_rows: int) -> StepSize:
-        """Returns the steps that this trainer's arguments make of so many rows."""
+        """Returns the `StepSize` that this trainer's arguments imply for `num_rows` rows."""
         return StepSize(
             micro_batch_size=self.args.per_device_train_batch_size,
             num_micro_batches=self.args.gradient_accumulation_steps,
@@ -186,11 +190,11 @@ class SwarmTrainer(SFTTrainer):
         )
 
     def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:  # type: ignore[override]
-        """Yields this rank's batches. The first is asked for when the peer has joined."""
-        self.lr_scheduler.refresh()  # only now is the run's progress known
+        """Yields this rank's batches. The first batch is requested after the peer has joined."""
+        self.lr_scheduler.refresh()  # the run's progress is unknown before this point
         batches = self.collate(self._stream_rows(), self.args.per_device_train_batch_size)
         yield from batches if self.swarm is None else self.swarm.time_sheet.waiting_for(batches)
-        self.control.should_training_stop = True  # a stream ends with the run
+        self.control.should_training_stop = True  # a stream ends when the run ends
 
     def collate(self, rows: Iterator[Row], micro_batch_size: int) -> Iterator[dict[str, Tensor]]:
         """Yields this rank's micro-batches of the rows."""
@@ -200,17 +204,17 @@ class SwarmTrainer(SFTTrainer):
             yield self.data_collator(batch[self.args.process_index :: num_ranks])
 
     def create_optimizer(self, model: nn.Module | None = None) -> Any:
-        """Makes AdamW's steps nearly orthogonal if the run asks for that."""
+        """Creates the optimizer. AdamW's updates are orthogonalised if the run requires it."""
         is_adamw = self.args.optim.startswith("adamw_torch")
         is_orthogonal = self.manifest.inner.optimizer == "orthogonal_adamw"
         if is_orthogonal and not is_adamw:
-            warnings.warn("this peer's sft.optim replaces the run's inner.optimizer", stacklevel=1)
+            warnings.warn("this peer's sft.optim overrides the run's inner.optimizer", stacklevel=1)
         if self.optimizer is None and is_adamw and is_orthogonal:
             self.optimizer = make_optimizer(self.model, self.args.to_dict(), is_orthogonal=True)
         return super().create_optimizer(model)
 
     def create_scheduler(self, num_training_steps: int, optimizer: Any = None) -> Any:
-        """Lays `lr_scheduler_type` over the run's progress instead of `num_training_steps`."""
+        """Creates a scheduler that follows the run's progress and ignores `num_training_steps`."""
         schedule = Schedule(self.args.to_dict(), self.manifest.inner)
         self.lr_scheduler = ProgressScheduler(self.optimizer, schedule, self._position)
         return self.lr_scheduler
@@ -222,20 +226,20 @@ class SwarmTrainer(SFTTrainer):
         return_outputs: bool = False,
         num_items_in_batch: Any = None,
     ) -> Any:
-        """Returns TRL's loss. If routers are trained, it has the gradient of the balancing loss."""
+        """Returns TRL's loss. If routers are trained, adds the load-balancing loss's gradient."""
         compute = partial(super().compute_loss, model, inputs, return_outputs, num_items_in_batch)
         if not (self._balances_layers and self._balancing_weight and self.model.training):
             return compute()
         with routers.record_routing(model) as calls:
             loss = compute()
         weight = self._balancing_weight
-        if num_items_in_batch is not None:  # the Trainer then leaves this division to the loss
+        if num_items_in_batch is not None:  # the Trainer skips this division in that case
             weight /= self.current_gradient_accumulation_steps
         balancing_loss = routers.balancing_loss(calls, inputs.get("attention_mask"))
         return loss + weight * (balancing_loss - balancing_loss.detach())
 
     def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Leaves the router's auxiliary loss out of the held-out loss."""
+        """Runs an evaluation step, excluding the router's auxiliary loss from the held-out loss."""
         was_enabled: bool = self.aux_loss_enabled
         self.aux_loss_enabled = False
         try:
@@ -244,13 +248,13 @@ class SwarmTrainer(SFTTrainer):
             self.aux_loss_enabled = was_enabled
 
     def save_model(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
-        """Also saves the format of the rows."""
+        """Saves the model together with the prompt format of the training rows."""
         super().save_model(output_dir, *args, **kwargs)
         if self.args.should_save:
             write_prompt_format(Path(output_dir or str(self.args.output_dir)), self.prompt_format)
 
     def floating_point_ops(self, inputs: Any) -> int:
-        """Counts nothing: the estimate visits every matrix of every expert in each step."""
+        """Returns 0, because the default estimate visits every expert's matrices in each step."""
         return 0
 
     def _adopt(self, step_size: StepSize) -> None:
@@ -260,23 +264,23 @@ class SwarmTrainer(SFTTrainer):
         self.args.learning_rate = step_size.learning_rate
         if self.rows_per_step != usual_rows:
             activity.print_line(
-                f"so that its few rows reach all rounds, this peer takes {self.rows_per_step} "
-                f"instead of {usual_rows} rows in a step, at a learning rate of "
+                f"to spread its small dataset over all rounds, this peer uses {self.rows_per_step} "
+                f"instead of {usual_rows} rows per step, with a learning rate of "
                 f"{step_size.learning_rate:.2g}"
             )
 
     def _refuse_unused_arguments(self) -> None:
         for name in self.unused_arguments:
             if getattr(self.args, name) != getattr(SFTConfig, name):
-                raise ConfigError(f"sft.{name} would have no effect in this run: leave it out")
+                raise ConfigError(f"sft.{name} would have no effect in this run: remove it")
 
     def _warn_of_other_step_size(self) -> None:
         accumulation_steps = (self.manifest.sft or {}).get("gradient_accumulation_steps")
         usual_rows = self.manifest.batch_size * int(accumulation_steps or 1)
         if self.manifest.stop.epochs is not None and self.rows_per_step != usual_rows:
             warnings.warn(
-                f"a step of this peer has {self.rows_per_step} rows, and the run's {usual_rows}. "
-                f"Peers count by their steps, so each of its rows counts "
+                f"this peer uses {self.rows_per_step} rows per step instead of the run's "
+                f"{usual_rows}. Peers are weighted by their steps, so each of its rows weighs "
                 f"{usual_rows / self.rows_per_step:.2g} times as much as another peer's",
                 stacklevel=1,
             )
@@ -309,19 +313,19 @@ class SwarmTrainer(SFTTrainer):
         if self.stream is not None:
             return self.stream(swarm)
         seed = swarm.seed if self.args.data_seed is None else self.args.data_seed
-        if not self.manifest.is_sync:  # a peer that starts again reads in another order
+        if not self.manifest.is_sync:  # reshuffle after a restart
             return shuffled_rows(self.train_dataset, seed + swarm.num_rounds, first_row=0)
         return self._rows_of_slices(swarm, seed)
 
     def _rows_from(self, step: int, seed: int) -> Iterator[Row]:
-        """Yields the rows of this step and of all later ones."""
+        """Yields the rows of `step` and of all later steps."""
         rows_per_epoch = (self.steps_per_epoch or 0) * self.rows_per_step
         return shuffled_rows(self.train_dataset, seed, step * self.rows_per_step, rows_per_epoch)
 
     def _rows_of_slices(self, swarm: TrainerSwarm, seed: int) -> Iterator[Row]:
-        """Yields the rows of each step that the run asks for, also if it goes back or skips.
+        """Yields the rows of each step in a sync run, following rollbacks and skipped rounds.
 
-        A step that overflows in fp16 does not count, so its rows come again, with a lower scale.
+        A step that overflows in fp16 is not counted, so its rows are retried at a lower loss scale.
         """
         expected_step = None
         while swarm.num_steps < self._own_steps or swarm.is_inside_slice:
@@ -333,13 +337,13 @@ class SwarmTrainer(SFTTrainer):
 
 
 class PretrainingTrainer(SwarmTrainer):
-    """Adds the router z-loss and early exits, as `models.scratch.training_loss` describes."""
+    """A trainer that adds the router z-loss and early exits. See `models.scratch.training_loss`."""
 
     loss_is_scaled_for_ga: Any = False
     unused_arguments = (*SwarmTrainer.unused_arguments, "label_smoothing_factor", "loss_type")
 
     def compute_loss(self, model: nn.Module, inputs: Any, *_: Any, **__: Any) -> Tensor:
-        """Returns the cross entropy, which is logged, with the gradient of the total loss."""
+        """Returns a loss with the value of the cross entropy and the gradient of the total loss."""
         total, cross_entropy = training_loss(
             model,
             inputs,
@@ -350,21 +354,27 @@ class PretrainingTrainer(SwarmTrainer):
 
 
 def _train_in_fp32(model: nn.Module) -> None:
-    """On a quantised base, TRL casts trainable weights to bf16, in which small steps vanish."""
+    """Casts the trainable parameters to fp32.
+
+    With a quantised base model, TRL casts them to bf16, where small updates are rounded away.
+    """
     for parameter in model.parameters():
         if parameter.requires_grad:
             parameter.data = parameter.data.float()
 
 
 def _check_same_rows(train: Dataset, held_out: Dataset | None) -> None:
-    """A rank whose evaluation ends before another's would wait for it forever."""
+    """Raises ConfigError unless all ranks have the same numbers of training and held-out rows.
+
+    Otherwise, the ranks would finish an evaluation at different steps and deadlock.
+    """
     ranks = Ranks.connect()
     counts = [len(train), len(held_out or ())]
     least = ranks.minimum(counts)
     most = ranks.maximum(counts)
     if least != most:
         raise ConfigError(
-            f"expected the same rows on all ranks, but they have {least[0]} to {most[0]} to train "
-            f"on, and {least[1]} to {most[1]} held out. Give every node the same data and options; "
-            "each rank takes its part"
+            f"expected the same rows on all ranks, but they have {least[0]} to {most[0]} training "
+            f"rows and {least[1]} to {most[1]} held-out rows. Give every node the same data and "
+            "options; the data is split among the ranks automatically"
         )

@@ -1,6 +1,6 @@
-"""An outer optimizer from outside decentra: the coordinate-wise median (arXiv 1803.01498).
+"""An example of an outer optimizer plugin: the coordinate-wise median (arXiv 1803.01498).
 
-Only the host needs it:
+Only the host has to install it:
 
     pip install ./peers/outer_median
     decentra init my-run --model MODEL --set outer.optimizer=median --set outer.lr=2
@@ -18,9 +18,9 @@ from decentra.deltas.outer.optimizers import OuterOptimizer, PeerDelta
 
 
 class Median(OuterOptimizer):
-    """Moves each weight by the median of the peers' deltas, whatever their rows."""
+    """Updates each weight by the median of the peers' deltas, regardless of dataset sizes."""
 
-    is_sync_only = True  # it ignores the weights of the deltas
+    is_sync_only = True  # the median ignores `PeerDelta.weight`, which async runs rely on
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
         sorted_Pn = torch.stack([delta.values() for delta in deltas]).sort(dim=0).values

@@ -77,7 +77,7 @@ def test_samples_that_overflow_are_left_out_with_a_notice(
     embeddings = trainer.model.get_input_embeddings()
     embeddings.register_forward_hook(lambda _layer, _inputs, output: output * torch.inf)
     trainer.replay.sample(trainer.accelerator)
-    assert "replay leaves out" in capsys.readouterr().err
+    assert "replay skips" in capsys.readouterr().err
     assert replay_gradients(trainer) == [0.0] * PERIOD_STEPS
 
 
