@@ -82,6 +82,8 @@ class SwarmTrainer(SFTTrainer):
     eval_dataset: Any
     lr_scheduler: ProgressScheduler
 
+    _has_non_finite_loss: Tensor | bool = False  # a tensor, so that a step needs no device sync
+
     unused_arguments: tuple[str, ...] = (
         "auto_find_batch_size",
         "dataloader_num_workers",
@@ -237,6 +239,23 @@ class SwarmTrainer(SFTTrainer):
             weight /= self.current_gradient_accumulation_steps
         balancing_loss = routers.balancing_loss(calls, inputs.get("attention_mask"))
         return loss + weight * (balancing_loss - balancing_loss.detach())
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
+        """Trains on a micro-batch, and returns its loss, or zero if the loss is not finite.
+
+        The `Trainer` resets its sum of losses by subtraction, so a NaN would remain there forever.
+        `log` reports it for the current interval instead.
+        """
+        loss: Tensor = super().training_step(*args, **kwargs)
+        self._has_non_finite_loss = ~loss.isfinite() | self._has_non_finite_loss
+        return loss.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
+
+    def log(self, logs: dict[str, float], start_time: float | None = None) -> None:
+        """Logs metrics. The loss is NaN if any loss since the previous call was not finite."""
+        if "loss" in logs and self._has_non_finite_loss:
+            logs["loss"] = math.nan
+            self._has_non_finite_loss = False
+        super().log(logs, start_time)
 
     def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
         """Runs an evaluation step, excluding the router's auxiliary loss from the held-out loss."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -61,6 +62,16 @@ def test_rows_go_on_at_any_place_and_each_epoch_has_all_of_them() -> None:
     assert numbers[:30] != numbers[32:62]
     assert read(seed=7, first_row=41) == numbers[41:]
     assert read(seed=8, first_row=0) != numbers
+
+
+def test_a_non_finite_loss_is_logged_only_for_its_own_step(runs: Runs) -> None:
+    trainer = trainer_alone(runs["scratch"], max_steps=3, logging_steps=1)
+    compute_loss = trainer.compute_loss
+    offsets = iter([0.0, math.nan, 0.0])
+    trainer.compute_loss = lambda *args, **kwargs: compute_loss(*args, **kwargs) + next(offsets)
+    trainer.train()
+    losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
+    assert list(map(math.isfinite, losses)) == [True, False, True]
 
 
 def test_few_rows_repeat_within_an_epoch(runs: Runs) -> None:
