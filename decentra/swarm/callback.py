@@ -32,8 +32,6 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
-INITIAL_LOSS_SCALE = 2.0**16  # the default of `torch.amp.GradScaler`
-
 # Log entries that are not forwarded, because the run tracks these quantities itself. The learning
 # rate is read from the optimizer after every step.
 _BOOKKEEPING = re.compile(
@@ -185,9 +183,6 @@ class SwarmCallback(TrainerCallback):
         assert swarm is not None
         if getattr(kwargs["optimizer"], "step_was_skipped", False):  # the step hook did not run
             swarm.skip_step()
-        scaler = getattr(kwargs["optimizer"], "scaler", None)
-        if swarm.is_retrying and scaler is not None:
-            scaler.update(INITIAL_LOSS_SCALE)  # gradients would underflow at the reduced scale
         self._check_step(swarm)  # after its last step, the trainer would exit without this check
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat, TypeVar
 
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from decentra.config import Settings, merge_settings
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 Batch = TypeVar("Batch")
 
+INITIAL_LOSS_SCALE = 2.0**16  # the default of `GradScaler`
 DEFAULT_STOP_REASON = "it was asked to stop"
 STEP_ADVICE = (
     "With a single optimizer, use Swarm(invite, model, optimizer). If the loop has several, "
@@ -107,6 +109,8 @@ class Swarm:
         total_steps: The total number of steps in this loop. A sync run divides them evenly among
             its rounds. If the loop calls `batches` only once, that call sets the number. If it
             calls `batches` once per epoch, pass `epochs * len(loader)`.
+        scaler: The loop's `GradScaler`, if it has one. If the peer pauses because its gradients
+            keep overflowing, `Swarm` resets the loss scale before training resumes.
         sidecar: The sidecar's state directory, network and logging options, for example
             `SidecarOptions(up="5mbit")`. `wait_s` is the timeout for first reaching the host.
 
@@ -125,6 +129,7 @@ class Swarm:
         name: str = DEFAULT_NAME,
         num_experts: int | None = None,
         total_steps: int | None = None,
+        scaler: GradScaler | None = None,
         sidecar: SidecarOptions | None = None,
     ) -> None:
         if total_steps is not None and not 1 <= total_steps < math.inf:
@@ -143,6 +148,8 @@ class Swarm:
         unwrapped = [unwrap_optimizer(each) for each in passed]
         optimizers = [inner for inner, _ in unwrapped]
         self._stepping_optimizer = optimizers[0] if is_single else None
+        # The optimizers of accelerate and of a `Trainer` have their scaler as an attribute.
+        self._scaler = scaler or getattr(passed[0] if passed else None, "scaler", None)
         expected_batch_size = next((size for _, size in unwrapped if size is not None), None)
         is_private = expected_batch_size is not None
         has_private_gradients = any(hasattr(each, "grad_sample") for each in model.parameters())
@@ -554,15 +561,25 @@ class Swarm:
 
         After 32 consecutive skipped steps, the peer pauses. This call then blocks until the
         organiser rolls the run back or training ends.
+
+        Raises:
+            TrainingError: Training can resume, but `Swarm` has no `scaler` to reset.
         """
         if self._session.ending is not None:
             return
         self._counter.skip_step()
-        if self._counter.has_exhausted_loss_scale:
-            with activity.step("paused, because the gradients are not finite"):
-                self._session.wait_after_overflow(self._counter.num_steps)
-        else:
+        if not self._counter.has_exhausted_loss_scale:
             self._wait_for_step()
+            return
+        with activity.step("paused, because the gradients are not finite"):
+            self._session.wait_after_overflow(self._counter.num_steps)
+        if self._scaler is not None:
+            self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": INITIAL_LOSS_SCALE})
+        elif not self.is_over:
+            raise TrainingError(
+                "training can resume, but the loss scale is now so low that all gradients would be "
+                "zero. Restart the script, and write Swarm(..., scaler=scaler) to have it reset"
+            )
 
     def evaluate(self, evaluate: Callable[[], float]) -> None:
         """Periodically evaluates the run's shared weights, and reports the loss to the run.

@@ -68,11 +68,6 @@ class TrainerSwarm(Swarm):
         return self._session.pace.slice_start not in (None, self.next_step)
 
     @property
-    def is_retrying(self) -> bool:
-        """Whether the peer has just resumed after a pause for persistent overflows."""
-        return self._counter.has_exhausted_loss_scale
-
-    @property
     def state_dir(self) -> Path:
         """This peer's state directory, on the machine of rank 0. Available after `join`."""
         return Path(self._session.state_dir)

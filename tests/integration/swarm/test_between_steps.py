@@ -15,7 +15,7 @@ from decentra.errors import TrainingError
 from decentra.ids import FragmentId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.runs.run_dir import RunDir
-from decentra.swarm.counting import TokenCounter
+from decentra.swarm.counting import MAX_SKIPPED_STEPS, TokenCounter
 from tests.support.in_process_swarm import (
     DEADLINE_S,
     DENSE,
@@ -326,6 +326,35 @@ async def test_overflows_do_not_count_and_endless_ones_pause_the_loop(
         assert (pair.proxy.totals.num_overflow_reports, pair.loop.num_steps) == (1, 20)
         pair.loop.stop()
         await training
+
+
+@pytest.mark.parametrize("is_passed", [True, False])
+@in_event_loop
+async def test_a_loop_resumes_with_a_usable_loss_scale_or_not_at_all(
+    tmp_path: Path, is_passed: bool
+) -> None:
+    model = one_weight()
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    scaler = torch.amp.GradScaler("cpu")
+    options = {"scaler": scaler} if is_passed else {}
+
+    def train() -> None:
+        for value in [torch.inf] * MAX_SKIPPED_STEPS + [1.0]:
+            scaler.scale(model(torch.tensor([value]))).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+
+    async with paired(model, layout_of(model, tmp_path), optimizer, **options) as pair:
+        training = in_thread(train)
+        await wait_until(lambda: pair.proxy.totals.num_overflow_reports)
+        pair.proxy.set_step_limit(None)
+        if is_passed:
+            await training
+            assert (pair.loop.num_steps, scaler.get_scale()) == (1, 2.0**15)
+        else:
+            with pytest.raises(TrainingError, match="scaler=scaler"):
+                await training
 
 
 @in_event_loop
