@@ -165,8 +165,10 @@ class DrawnModel(nn.Module):
 
     def forward(self, x_BD: Tensor, batch_id: int = 0) -> tuple[Tensor, Tensor]:
         """Returns the input of the head, and the batch's weight in the tally."""
-        # With `sum`, torch itself would lose a sparse gradient of one element.
-        return self.blocks(self.stem(x_BD)), self.tally(torch.tensor([batch_id])).mean()
+        # torch drops a sparse gradient of one element whose strides are zero, as after a plain
+        # `sum` or `mean`. The product gives it regular strides.
+        tally = (1.0 * self.tally(torch.tensor([batch_id]))).sum()
+        return self.blocks(self.stem(x_BD)), tally
 
     @torch.no_grad()
     def predict(self) -> Tensor:

@@ -4,7 +4,8 @@ The functions in this module manage the libp2p daemon (p2pd) and the DHT node. T
 also used in the following places:
 
 - `gossip/__init__.py` registers the `hivemind` package but defers its `__init__`, which would
-  slow down startup by importing an unused averager, an optimizer and scipy.
+  slow down startup by importing an unused averager, an optimizer and scipy. In hivemind 1.1.12 it
+  also calls `torch.jit.script`, which torch 2.16 no longer has.
 - `guard.install_guard` wraps `MSGPackSerializer._decode_ext_types` and
   `DHTLocalStorage.store_subkey`, which do not limit malicious input. It also replaces the
   multiaddress codec for DNS names, which rejects names with underscores.

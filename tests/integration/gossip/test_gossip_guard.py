@@ -46,6 +46,7 @@ FATAL_DEPTH = 900
 
 UNPACK_SCRIPT = """
 import sys
+import decentra.gossip  # hivemind's own `__init__` fails with torch 2.16
 from hivemind.utils.serializer import MSGPackSerializer
 if sys.argv[1] == "guarded":
     from decentra.gossip.p2p.guard import install_guard
