@@ -118,7 +118,15 @@ class BatchCursor:
     def open(self, loader: Iterable[Any]) -> None:
         """Sets the loader. A new pass starts if the loader has changed or has been read fully."""
         is_same = loader is self._loader
-        if self._num_read and (not is_same or self._num_read == length_of(loader)):
+        is_complete = self._num_read == length_of(self._loader)
+        if self._num_read and not (is_same or is_complete):
+            warnings.warn(
+                f"the loop left its previous loader after {self._num_read} batches, so a restart "
+                "would resume at the wrong batch. Instead of ending a pass early, give "
+                "swarm.batches a loader with only the batches that the loop uses",
+                stacklevel=4,
+            )
+        if self._num_read and (not is_same or is_complete):
             self._end_pass()
         self._num_loaders += not is_same
         self._loader = loader

@@ -59,6 +59,10 @@ EPOCHS_ADVICE = (
     "swarm.batches skips the epochs that the run has already completed, so count epochs from 0 "
     "even after loading a checkpoint: for epoch in range(EPOCHS)"
 )
+UNCHECKED_OPTIMIZER = (
+    "Swarm was given no optimizer to check. One that keeps its own copy of the weights, such as "
+    "Lookahead or a schedule-free optimizer, would undo each round"
+)
 NO_BATCHES_ADVICE = "If the loader is empty, add data, reduce the batch size or set drop_last=False"
 
 
@@ -109,8 +113,8 @@ class Swarm:
         total_steps: The total number of steps in this loop. A sync run divides them evenly among
             its rounds. If the loop calls `batches` only once, that call sets the number. If it
             calls `batches` once per epoch, pass `epochs * len(loader)`.
-        scaler: The loop's `GradScaler`, if it has one. If the peer pauses because its gradients
-            keep overflowing, `Swarm` resets the loss scale before training resumes.
+        scaler: The loop's `GradScaler`, if it has one. `step` uses it to detect overflows, and
+            its scale is reset when the peer resumes after a pause for persistent overflows.
         sidecar: The sidecar's state directory, network and logging options, for example
             `SidecarOptions(up="5mbit")`. `wait_s` is the timeout for first reaching the host.
 
@@ -150,6 +154,7 @@ class Swarm:
         self._stepping_optimizer = optimizers[0] if is_single else None
         # The optimizers of accelerate and of a `Trainer` have their scaler as an attribute.
         self._scaler = scaler or getattr(passed[0] if passed else None, "scaler", None)
+        self._loss_scale = 0.0  # at the end of the previous step
         expected_batch_size = next((size for _, size in unwrapped if size is not None), None)
         is_private = expected_batch_size is not None
         has_private_gradients = any(hasattr(each, "grad_sample") for each in model.parameters())
@@ -162,7 +167,10 @@ class Swarm:
         keep_differentiable(model)
         roles = assign_roles(model, parameters, personal)
         self._model = TrainerModel(model, roles, optimizers, is_private=is_private)
-        self._copies = WeightCopyWatch(roles.shared, optimizers)
+        wrappers = [
+            each for each in passed if isinstance(each, Optimizer) and each not in optimizers
+        ]
+        self._copies = WeightCopyWatch(roles.shared, [*optimizers, *wrappers])
         self._counter = StepCounter(expected_batch_size)
         if not isinstance(sidecar, SidecarOptions | None):
             raise ConfigError(f"sidecar: expected decentra.SidecarOptions(...), got {sidecar!r}")
@@ -389,6 +397,9 @@ class Swarm:
             self.leave()
             raise error
         self._first_round = self.num_rounds
+        self._loss_scale = self._read_loss_scale()
+        if not self._model.optimizers:
+            self._tell(UNCHECKED_OPTIMIZER)
         self._copies.before_step()
         self._register_hooks()
         self._hooks.enter_context(activity.step("training"))
@@ -525,7 +536,8 @@ class Swarm:
         """Ends a step, and performs any pending exchange of weights with the run.
 
         Use this method if you passed `Swarm` a list of optimizers or none. Call it on every rank,
-        after the step's last weight update.
+        after the step's last weight update and after `scaler.update()`. If the loss scale has
+        decreased, the step has overflowed, and this method calls `skip_step` instead.
 
         An async run weights each peer's delta by the total `num_tokens` of its steps. By default,
         `num_tokens` is summed over all calls of the model since the previous step, ignoring calls
@@ -551,13 +563,18 @@ class Swarm:
                 "Swarm already counts each optimizer.step() as a step: "
                 "remove swarm.step(), or use Swarm(invite, model, [optimizer])"
             )
-        self._end_step(num_tokens)
+        previous_scale = self._loss_scale
+        self._loss_scale = self._read_loss_scale()
+        if self._loss_scale < previous_scale:
+            self.skip_step()
+        else:
+            self._end_step(num_tokens)
 
     def skip_step(self) -> None:
         """Records that a `GradScaler` skipped a step. The step is not counted as training.
 
-        Call it on every rank, instead of `step`. It is called automatically if you pass `Swarm` a
-        single fused optimizer, or if you use `SwarmCallback`.
+        Call it on every rank, instead of `step`. It is called automatically for a single fused
+        optimizer, by `step` if you passed `scaler`, and by `SwarmCallback`.
 
         After 32 consecutive skipped steps, the peer pauses. This call then blocks until the
         organiser rolls the run back or training ends.
@@ -568,18 +585,11 @@ class Swarm:
         if self._session.ending is not None:
             return
         self._counter.skip_step()
-        if not self._counter.has_exhausted_loss_scale:
+        if self._counter.has_exhausted_loss_scale:
+            self._pause_after_overflows()
+        else:
             self._wait_for_step()
-            return
-        with activity.step("paused, because the gradients are not finite"):
-            self._session.wait_after_overflow(self._counter.num_steps)
-        if self._scaler is not None:
-            self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": INITIAL_LOSS_SCALE})
-        elif not self.is_over:
-            raise TrainingError(
-                "training can resume, but the loss scale is now so low that all gradients would be "
-                "zero. Restart the script, and write Swarm(..., scaler=scaler) to have it reset"
-            )
+        self._loss_scale = self._read_loss_scale()
 
     def evaluate(self, evaluate: Callable[[], float]) -> None:
         """Periodically evaluates the run's shared weights, and reports the loss to the run.
@@ -721,6 +731,8 @@ class Swarm:
             position = declared_position(
                 step, epoch_batches, watch.batches_per_step, steps_per_epoch
             )
+            if step and (watch.batches_per_step > 1 or steps_per_epoch):
+                notice += ". The position assumes that all epochs have the same number of batches"
         elif position is None:
             position = declared
         elif position > declared:
@@ -773,6 +785,20 @@ class Swarm:
         self._hooks.enter_context(self._model.writes.recording_loads(model))
         if optimizer := self._stepping_optimizer:
             self._hooks.enter_context(calling_after_steps(optimizer, self._after_optimizer_step))
+
+    def _read_loss_scale(self) -> float:
+        return 0.0 if self._scaler is None else self._scaler.get_scale()
+
+    def _pause_after_overflows(self) -> None:
+        with activity.step("paused, because the gradients are not finite"):
+            self._session.wait_after_overflow(self._counter.num_steps)
+        if self._scaler is not None:
+            self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": INITIAL_LOSS_SCALE})
+        elif not self.is_over:
+            raise TrainingError(
+                "training can resume, but the loss scale is now so low that all gradients would be "
+                "zero. Restart the script, and write Swarm(..., scaler=scaler) to have it reset"
+            )
 
     def _after_optimizer_step(self, optimizer: Optimizer) -> None:
         if has_overflowed(optimizer):
@@ -913,6 +939,11 @@ class Swarm:
             is_wait_cancelled = self._waits_for_others and isinstance(error, KeyboardInterrupt)
             if not is_wait_cancelled:
                 raise
+            warnings.warn(
+                "the wait for the last round was interrupted, so the model has this peer's own "
+                "weights. 'decentra pull' exports the run's weights",
+                stacklevel=3,
+            )
 
     def _close(self, timeout_s: float | None) -> None:
         self._hooks.close()

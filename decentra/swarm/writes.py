@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from math import ceil
@@ -48,12 +48,14 @@ class WriteWatch:
 
     def recording_loads(self, model: nn.Module) -> AbstractContextManager[None]:
         """Returns a context in which loads into trainable shared parameters are recorded."""
+        names = {id(entry.tensor): name for name, entry in self._shared.items()}
         handles = []
-        for name, entry in self._shared.items():
-            owner: Any = entry.owner
-            if entry.tensor.requires_grad and not isinstance(owner, torch.jit.ScriptModule):
-                hook = partial(_record_load, self._loaded, name, entry.key)
-                handles.append(owner.register_load_state_dict_pre_hook(hook))
+        module: Any
+        for module in model.modules():
+            for key, parameter in _parameters_loaded_by(module):
+                if parameter.requires_grad and id(parameter) in names:
+                    hook = partial(_record_load, self._loaded, names[id(parameter)], key)
+                    handles.append(module.register_load_state_dict_pre_hook(hook))
         return hidden_hooks(model, handles)
 
     def check_loads(self) -> None:
@@ -82,6 +84,16 @@ class WriteWatch:
             self.sample = ChangeWatch(tensors, some_of_each_row)
         else:
             self.sample = ChangeWatch(self._few, lambda _tensor: NUM_SAMPLED_VALUES)
+
+
+def _parameters_loaded_by(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
+    """Yields a module's own parameters, and those of its scripted children, which take no hooks."""
+    if isinstance(module, torch.jit.ScriptModule):
+        return
+    yield from module.named_parameters(recurse=False)
+    for name, child in module.named_children():
+        if isinstance(child, torch.jit.ScriptModule):
+            yield from child.named_parameters(prefix=name)
 
 
 def _record_load(

@@ -328,6 +328,26 @@ async def test_overflows_do_not_count_and_endless_ones_pause_the_loop(
         await training
 
 
+@in_event_loop
+async def test_an_explicit_step_that_has_overflowed_does_not_count(tmp_path: Path) -> None:
+    model = one_weight()
+    optimizer = torch.optim.SGD(model.parameters())
+    scaler = torch.amp.GradScaler("cpu")
+    swarm = InProcessSwarm("", model, [optimizer], scaler=scaler)
+
+    def train() -> None:
+        for value in (torch.inf, 1.0, torch.inf, torch.inf, 1.0):
+            scaler.scale(model(torch.tensor([value]))).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+            swarm.step()
+
+    async with joined(swarm, layout_of(model, tmp_path)):
+        await in_thread(train)
+    assert swarm.num_steps == 2
+
+
 @pytest.mark.parametrize("is_passed", [True, False])
 @in_event_loop
 async def test_a_loop_resumes_with_a_usable_loss_scale_or_not_at_all(

@@ -303,6 +303,18 @@ async def test_a_step_that_has_overflowed_is_not_owed(tmp_path: Path) -> None:
 
 
 @in_event_loop
+async def test_a_sync_loop_that_abandons_its_loaders_gets_a_warning(tmp_path: Path) -> None:
+    def train(swarm: InProcessSwarm, _model: nn.Module, step: Callable[[], None]) -> None:
+        for shard in (range(2), range(2, 4), range(4, 5)):
+            for _ in swarm.batches(shard, num_steps=1):
+                step()
+
+    messages = await warnings_of(tmp_path, train)
+    assert len(messages) == 2
+    assert "would resume at the wrong batch" in messages[0]
+
+
+@in_event_loop
 async def test_the_last_batch_may_have_more_updates_than_the_one_before(tmp_path: Path) -> None:
     def train(swarm: InProcessSwarm, _model: nn.Module, step: Callable[[], None]) -> None:
         for number in swarm.batches(range(3)):

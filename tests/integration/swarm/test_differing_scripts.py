@@ -71,6 +71,17 @@ async def test_a_copy_in_the_state_gets_one_warning(
 
 
 @in_event_loop
+async def test_a_copy_in_a_wrapper_gets_one_warning(tmp_path: Path) -> None:
+    model = make_model()
+    wrapper = CopyingSgd(model.parameters(), 0, torch.float32)
+    wrapper.optimizer = torch.optim.SGD(model.parameters())
+    wrapper.register_step_post_hook(lambda *_: wrapper.optimizer.step())
+    wrapper.optimizer.param_groups[0]["lr"] = 0.0
+    (message,) = await warnings_of_steps(tmp_path, model, wrapper)
+    assert "CopyingSgd keeps its own copy of the weights" in message
+
+
+@in_event_loop
 async def test_master_weights_get_one_warning(tmp_path: Path) -> None:
     model = make_model()
     masters: list[Tensor] = [each.detach().double().requires_grad_() for each in model.parameters()]

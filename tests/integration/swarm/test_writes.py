@@ -91,6 +91,21 @@ async def test_an_average_that_is_swapped_by_a_load_gets_the_line_to_write(
             pair.step()
 
 
+@pytest.mark.parametrize("kind", ["tied", "scripted"])
+@in_event_loop
+async def test_a_load_through_another_owner_is_an_error(kind: str, tmp_path: Path) -> None:
+    model = nn.Sequential(one_weight(), one_weight())
+    if kind == "tied":
+        model[1].weight = model[0].weight
+    elif hasattr(torch.jit, "script"):
+        model = nn.Sequential(torch.jit.script(model))
+    loaded = model[1] if kind == "tied" else model
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        loaded.load_state_dict(loaded.state_dict())
+        with pytest.raises(ConfigError, match="loaded other weights"):
+            await in_thread(pair.step)
+
+
 @in_event_loop
 async def test_an_average_can_be_evaluated_in_a_copy_or_swapped_in_place(tmp_path: Path) -> None:
     model = make_agent()

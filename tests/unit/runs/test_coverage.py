@@ -127,7 +127,7 @@ def test_a_clipped_peer_gets_careful_advice_and_a_revoked_one_none() -> None:
     run.close(anna=1, ben=1, cleo=1)
     run.close(anna=0.2, ben=1, cleo=1)
     (warning,) = run.status()["coverage_warnings"]
-    for expected in ("52%", "hostile", "decentra allow 'my run' anna", "--to 1"):
+    for expected in ("52%", "malicious", "decentra allow 'my run' anna", "--to 1"):
         assert expected in warning
     assert not report_coverage(run.state, 1)["coverage_warnings"]
 
