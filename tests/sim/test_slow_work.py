@@ -162,7 +162,7 @@ def test_status_names_an_idle_trainer_that_finished_ones_wait_for_and_stop_passe
         assert anna.agent is not None
         assert "'decentra stop'" in world.events_of(ANNA, "still-serving")[-1]["reason"]
         awaited = world.coordinator.waits_for(now())
-        assert awaited.endswith("wait for ben; to end the run earlier: decentra stop RUN_DIR")
+        assert awaited.endswith("waiting for ben; to end the run earlier: decentra stop RUN_DIR")
 
         await world.order("stop", "enough")
         await world.until(lambda: anna.agent is None, EXPIRY_S)

@@ -546,7 +546,7 @@ def test_a_taken_port_missing_credentials_and_another_version_are_reported() -> 
             async with client._shared_channel() as pinned:
                 old_version = ((rpc.PROTOCOL_KEY, "1"),)
                 call = rpc.multicallable(pinned.channel, "Join")(b"", metadata=old_version)
-                with pytest.raises(VersionMismatch, match="the caller 1"):
+                with pytest.raises(VersionMismatch, match="the caller uses 1"):
                     with client_errors(host.address, call):
                         await call
 

@@ -66,7 +66,7 @@ def test_a_long_run_prints_its_first_round_its_faults_and_its_end(capsys: Captur
     events.emit("run-over", reason="it is done")
     events.emit("still-serving", reason="the host serves on")
     first_round, fault, end, _, how_to_pull = messages(capsys)
-    assert first_round.startswith("round 1 is done")
+    assert first_round.startswith("round 1 is complete")
     assert fault == "operation-failed: no space ?[2J (what=saving)"
     assert end == "the run has ended: it is done"
     assert how_to_pull.endswith(PULL_COMMAND)
