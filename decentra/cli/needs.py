@@ -69,7 +69,7 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
         rows["this machine"] = describe_fit(manifest)
         rows["memory"] = _describe_memory(manifest)
     if manifest.is_pretraining:
-        rows["a step"] = _describe_step(manifest)
+        rows["batch size"] = _describe_step(manifest)
     from_hub = "" if manifest.hub is None else ", plus the base model from the Hub"
     download_bytes = forecast["first_download_bytes"]
     duration = format_duration(max(1, download_bytes / bytes_per_s(manifest.rounds.up)))
@@ -133,26 +133,26 @@ def describe_costs(manifest: Manifest) -> dict[str, str]:
     uplink = f"uplink at {manifest.rounds.host_uplink}"
     download_s = forecast["late_download_s"]
     rows = {
-        "a round": (
+        "round time": (
             f"{_about(forecast['shortest_round_s'])} or more with {peers} and no open ports; "
             f"the host's CPU needs {_about(forecast['host_cpu_s_per_round'])}, "
             f"and its {uplink} {_about(host_round_s(manifest))}"
         ),
-        "a newcomer": (
-            f"downloads up to {format_bytes(forecast['late_download_bytes'])}, "
+        "late join": (
+            f"a new peer downloads up to {format_bytes(forecast['late_download_bytes'])}, "
             f"which takes {_about(download_s)} on the host's {uplink}; "
             f"{_about(num_peers * download_s)} for {peers}"
         ),
         "disk writes": _describe_writes(
             manifest, forecast["written_bytes_per_round"], forecast["mappable_bytes"]
         ),
-        "host's writes": _describe_writes(
+        "host's disk writes": _describe_writes(
             manifest, forecast["host_written_bytes_per_round"], forecast["host_mappable_bytes"]
         ),
     }
     if duration_s := training_s(manifest):
         gpu_bytes = min_gpu_bytes(manifest, expected_share(manifest))
-        rows["training"] = (
+        rows["training time"] = (
             f"{_about(duration_s)} or more with {peers}, if each has a gaming GPU "
             f"with at least {format_gib(gpu_bytes)}"
         )
@@ -207,7 +207,7 @@ def describe_host_uplink(manifest: Manifest) -> str:
 
 def _describe_task(manifest: Manifest, base: str) -> str:
     if manifest.kind is RunKind.CUSTOM:
-        return "peers bring their own model"
+        return "trains a custom model"
     if manifest.is_from_scratch:
         return f"pretrains a model of {manifest.model.size.num_layers} layers from scratch"
     if manifest.is_pretraining:
@@ -314,4 +314,4 @@ def _describe_traffic(forecast: Mapping[str, float]) -> str:
         text += f"; {sent} up and {received} down in total, with the higher-precision last round"
     if "up_mb_per_hour" in forecast:
         text += f"; at most {forecast['up_mb_per_hour']:.0f} MB up per hour"
-    return f"{text}; a peer with an open port also forwards updates"
+    return f"{text}; a peer with an open port also forwards updates to other peers"

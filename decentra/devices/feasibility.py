@@ -125,7 +125,7 @@ def _check_uplink(manifest: Manifest) -> str:
     delays = []
     if download_s > MAX_DOWNLOAD_S:
         size = format_bytes(forecast.newcomer_bytes(manifest))
-        delays.append(f"{format_duration(download_s)} to send {size} to each newcomer")
+        delays.append(f"{format_duration(download_s)} to send {size} to each new peer")
     if sending_s > MAX_ROUND_S:
         delays.append(f"{format_duration(sending_s)} to send each round's update to all peers")
     if not delays:

@@ -301,7 +301,7 @@ def mappable_bytes(manifest: Manifest, num_experts: int) -> float:
 
 def describe_memory(manifest: Manifest, workload: Workload, free: Memory | None = None) -> str:
     """Returns a sentence describing a peer's memory requirement and the settings it assumes."""
-    conditions = [f"{workload.step_tokens} tokens a step"]
+    conditions = [f"{workload.step_tokens} tokens per step"]
     if workload.is_checkpointed:
         conditions.append("activation checkpointing")
     is_mixture = manifest.model.size.expert_parameters > 0

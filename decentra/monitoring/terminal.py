@@ -28,11 +28,11 @@ from decentra.runtime.units import format_bytes, format_count
 WORK_COLUMNS = ("state", "experts", "rows", "steps", "steps/round")
 LINK_COLUMNS = ("route", "sent", "received", "rows left out")
 TIME_COLUMNS = {
-    "time in steps": "steps",
-    "for rows": "rows",
-    "in updates": "updates",
-    "evaluating": "evaluation",
-    "for peers": "peers",
+    "step time": "steps",
+    "data wait": "rows",
+    "update time": "updates",
+    "eval time": "evaluation",
+    "peer wait": "peers",
 }
 TEXT_COLUMNS = {"state", "experts", "route"}
 METRICS_CHARS = 68  # the width available after the peer's name
@@ -115,7 +115,8 @@ def _peer_cells(peer: PeerReport, status: RunReport) -> dict[str, RenderableType
     is_trainer = peer["role"] == "trainer"
     is_live = peer["is_live"]
     spent = peer["time_spent"]
-    state = (peer["state"] or "connecting") if is_live else peer["absence"]
+    absence = "offline" if peer["absence"] == "away" else peer["absence"]
+    state = (peer["state"] or "connecting") if is_live else absence
     return {
         "peer": Text(peer["name"] or short(peer["peer"]), "bold" if is_live else "dim"),
         "state": "" if status["is_over"] else state,
@@ -186,4 +187,4 @@ def _explain_no_trainer(status: RunReport, module: ModuleReport) -> Text:
     owners = [share["name"] for share in status["shares"] if experts[0] in share["experts"]]
     if not owners:
         return Text("no owner", "dim")
-    return Text(f"{', '.join(owners)} (away)", "dim")
+    return Text(f"{', '.join(owners)} (offline)", "dim")

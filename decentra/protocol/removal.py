@@ -70,7 +70,7 @@ def plan_removal(
     if others and all(experts.issuperset(share.experts) for share in others):
         raise ConfigError(
             f"--without {names[0]:.80}: the other peers train the same experts, so they would lose "
-            "all of theirs too. 'decentra rollback --before NAME' restores the weights from before "
+            "all of theirs too. 'decentra rollback --before NAME' rolls a run back to before "
             "a peer's first delta; in a run with 'init --no-shared', each expert has one owner"
         )
     also_lost = {}

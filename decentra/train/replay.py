@@ -125,7 +125,7 @@ class Replay:
         inputs = (batches, self._seed, NUM_SAMPLED_TOKENS, NUM_KEPT_TOKENS, arithmetic)
         return self._folder / f"{digest_of(repr(inputs).encode())[:16]}.safetensors"
 
-    @activity.step("sampling texts from the base model, against forgetting")
+    @activity.step("sampling texts from the base model to reduce forgetting")
     @torch.no_grad()
     def _draw(self, batches: list[list[list[int]]], accelerator: Accelerator) -> list[_Sample]:
         samples = []

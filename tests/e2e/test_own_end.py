@@ -49,7 +49,7 @@ def test_a_run_ends_by_itself_and_is_resumed_with_and_without_its_host(tmp_path:
 
         assert "continues" in cluster.run("resume", run.root)["answer"]
         anna = join(cluster, invite, "anna")
-        waiting = "round 21 waits for ben (away)"
+        waiting = "round 21 waits for ben (offline)"
         cluster.wait_for("anna to wait", lambda: waiting in anna.err, 120)
         assert waiting in cluster.status(invite)["waits_for"]
         cluster.run("stop", run.root)

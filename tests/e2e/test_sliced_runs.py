@@ -93,7 +93,7 @@ def test_rows_follow_the_round_after_a_restart_and_a_rollback(tmp_path: Path) ->
         ben.wait_for_success(DEADLINE_S)
         brief = friends.join("ben", "--max-steps", "1").wait_for_success(DEADLINE_S)
         assert brief["num_steps"] == STEPS_PER_SLICE
-        friends.wait_until_status_says("round 3 waits for ben (away)")
+        friends.wait_until_status_says("round 3 waits for ben (offline)")
         cluster.wait_for("slice 3", lambda: len(friends.batches_of("anna")) == 12, DEADLINE_S)
 
         cluster.run("rollback", friends.run.root, "--to", "1", "--yes")

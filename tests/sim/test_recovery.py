@@ -291,7 +291,7 @@ def test_a_run_goes_on_if_no_peer_has_the_weights_of_the_restored_log(host_files
         world.cuts.clear()
         if host_files == "none":  # the host has no weights to go back to, but each peer has some
             await asyncio.sleep(20)
-            assert "lacks the newest weights" in world.coordinator.waits_for(now())
+            assert "is missing the newest weights" in world.coordinator.waits_for(now())
             assert world.take_over(ANNA)
         await world.until_all_move(2, 3 * world.manifest.rounds.rollback_timeout_s)
         assert world.rollbacks()

@@ -33,7 +33,7 @@ def who_learns_what(*, has_custom_loops: bool) -> dict[str, str]:
     """
     return {
         "the organiser": _ORGANISER_OF_OWN_LOOPS if has_custom_loops else _ORGANISER,
-        "a reducer": (
+        "each reducer": (
             "sees your deltas, which can reveal your training inputs and confirm a guessed row. "
             "The reducers are the host and, in an async run, peers that the organiser trusts"
         ),
@@ -41,5 +41,5 @@ def who_learns_what(*, has_custom_loops: bool) -> dict[str, str]:
             "sees every update and your losses and counts; if few peers train, an update reveals "
             "as much as your delta"
         ),
-        "whoever can pull": "gets the model, which may repeat your data",
+        "any invite holder": "can download the model, which may reproduce your data",
     }

@@ -204,7 +204,7 @@ def _print_description(
     print_table(
         {
             "run": f"{manifest.name}  {manifest.run_id()[:12]}",
-            "about": manifest.description or "-",
+            "description": manifest.description or "-",
             "run by": _describe_organiser(invite, manifest),
             "licence": manifest.licence,
             "model": describe_model(manifest),
@@ -237,4 +237,4 @@ def _describe_organiser(invite: Invite, manifest: Manifest) -> str:
 def _describe_data(manifest: Manifest) -> str:
     if manifest.dataset is not None:
         return manifest.dataset.describe()
-    return "each peer's own"
+    return "each peer's own data"

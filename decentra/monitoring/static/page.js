@@ -146,7 +146,8 @@ function formatSpeed(peer) {
 }
 
 function describeState(peer) {
-  return peer.is_live ? peer.state || "connecting" : peer.absence;
+  const absence = peer.absence === "away" ? "offline" : peer.absence;
+  return peer.is_live ? peer.state || "connecting" : absence;
 }
 
 function metricColumn(name) {
@@ -224,10 +225,7 @@ function showRun(run) {
 
 function showHostAway() {
   if (!isOver) {
-    setText(
-      "headline",
-      "The host is unreachable. Training resumes when it is back online.",
-    );
+    setText("headline", "The host is not responding. Rounds resume when it is back.");
   }
 }
 

@@ -93,7 +93,7 @@ class Residency:
         """Notifies the user when the mapped size has more than doubled or has dropped to zero."""
         if mapped_bytes > 2 * self._announced_bytes:
             notice = (
-                f"memory is short, so {format_gib(mapped_bytes)} of other peers' experts stay on "
+                f"memory is low, so {format_gib(mapped_bytes)} of other peers' experts stay on "
                 f"disk. Every round rewrites them: {describe_writes(self._manifest, mapped_bytes)}"
                 ", which wears an SSD. Close other programs, or use a machine with more memory"
             )

@@ -142,7 +142,7 @@ class Clock:
         if participant.data_size is None:
             return "not joined yet"
         record = self._record_of(participant)
-        return "" if record is not None and record.is_live else "away"
+        return "" if record is not None and record.is_live else "offline"
 
     def _waited_minutes(self, now: float) -> int:
         return 0 if self._opened_at is None else int((now - self._opened_at) / 60)

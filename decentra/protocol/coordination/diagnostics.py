@@ -23,7 +23,7 @@ NUM_RECENT_DELTAS = 32  # the number of deltas per trainer in `ClippingHistory`
 NUM_TIMED_ROUNDS = 8
 STALL_FACTOR = 10  # A round is stalled if it takes this many times longer than all recent rounds.
 LOST_WEIGHTS = (
-    "the host lacks the newest weights and is waiting to download them from a peer; "
+    "the host is missing the newest weights and is waiting to download them from a peer; "
     "'decentra host --take-over' can continue the run from any peer's folder"
 )
 
@@ -111,20 +111,20 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
             "resumes when an excused peer runs 'decentra join' again, or a new peer joins"
         )
     if not trainers:
-        return "no peer trains"
+        return "no peer is training"
     if not any(trainer.has_weights for trainer in trainers):
         return f"waiting for {list_peers(trainer.peer for trainer in trainers)} to get the weights"
     if unfinished and not membership.active_trainers():
-        return "no peer trains"
+        return "no peer is training"
     if not unfinished:
         return "all peers have finished their steps"
     age = f"; the newest round was {round_age_s:.0f} s ago" if state.num_commits else ""
     if len(unfinished) < len(trainers):  # a finished peer stays only to wait for the others
         return (
-            f"peers train{age}; the finished peers are waiting for {list_peers(unfinished)}; "
-            "to end the run earlier: decentra stop RUN_DIR"
+            f"peers are training{age}; the finished peers are waiting for "
+            f"{list_peers(unfinished)}; to end the run earlier: decentra stop RUN_DIR"
         )
-    return f"peers train{age}"
+    return f"peers are training{age}"
 
 
 def _describe_ending(recovery: Recovery, clock: ClockView) -> str:

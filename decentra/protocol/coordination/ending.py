@@ -132,16 +132,16 @@ class Ending:
         if self._wait is None:
             return clock
         awaited = self.awaited(now)
-        names = sorted(each.name if each.is_live else f"{each.name} (away)" for each in awaited)
+        names = sorted(each.name if each.is_live else f"{each.name} (offline)" for each in awaited)
         if len(names) > MAX_LISTED_PEERS:
             names = [f"more than {MAX_LISTED_PEERS} peers"]
-        owed = "scores" if self.membership.state.manifest.is_sync else "deltas"
+        owed = "evaluations" if self.membership.state.manifest.is_sync else "deltas"
         subject = f"the last {owed} of {', '.join(names)}"
         if not awaited:
             subject = "the host to get the last weights"
         return replace(
             clock,
-            waits_for=f"the run is ending; waits for {subject}",
+            waits_for=f"the run is ending; waiting for {subject}",
             is_notable=now >= self._wait.began_at + NOTABLE_WAIT_S,
         )
 

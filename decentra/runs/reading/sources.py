@@ -147,8 +147,8 @@ async def _open_host_or_peers(stack: AsyncExitStack, invite: Invite) -> RunReade
         status = await reader.live_status()
         if status.view_of is not None:
             reason = (
-                f"the invite's host is away, so the model comes from peers: {status.view_of} has "
-                f"the log up to entry {status.state.number}"
+                f"the invite's host is offline, so the model comes from peers: {status.view_of} "
+                f"has the log up to entry {status.state.number}"
             )
             reader.events.emit("reading-peers", reason=reason)
     return reader

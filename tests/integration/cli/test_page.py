@@ -84,7 +84,7 @@ STATUS: dict[str, Any] = {
     "num_participating": 1,
     "num_tokens": 5,
     "num_merged_tokens": 5,
-    "waits_for": "peers train; the newest round was 3 s ago",
+    "waits_for": "peers are training; the newest round was 3 s ago",
 }
 CURVES = {
     "held_out_loss": {"anna <b>": [(0, 2.5), (40, 1.4), (96, 1.5)]},
@@ -223,7 +223,7 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
         await tab.get_by_role("cell", name="95%", exact=True).wait_for()
 
         status["peers"][0] |= {"is_live": False, "absence": "away"}
-        await tab.get_by_role("cell", name="away", exact=True).wait_for()
+        await tab.get_by_role("cell", name="offline", exact=True).wait_for()
         status["peers"][0]["is_live"] = True
         await tab.get_by_role("cell", name="training", exact=True).wait_for()
         assert await tab.evaluate("document.documentElement.scrollWidth") <= PHONE_WIDTH

@@ -196,7 +196,7 @@ async def test_stop_ends_with_a_last_exchange_and_waits_for_nobody(tmp_path: Pat
 async def test_finish_warns_if_the_sidecar_leaves_without_the_last_weights(tmp_path: Path) -> None:
     model = one_weight()
     async with paired(model, layout_of(model, tmp_path)) as pair:
-        await pair.proxy.stop(None, {"reason": "the host is away"})
+        await pair.proxy.stop(None, {"reason": "the host is offline"})
         with pytest.warns(UserWarning, match="does not hold the run's final weights: the host is"):
             await in_thread(pair.loop.finish)
 
@@ -225,11 +225,11 @@ async def test_finish_unfreezes_the_model_and_says_why_it_lacks_the_last_weights
     model = nn.Linear(4, 4)
     async with paired(model, layout_of(model, tmp_path)) as pair:
         pair.proxy._channel.send(messages.ForeignTensors(names=("bias",), fragments=()))
-        pair.proxy._channel.send(messages.SidecarEnded("the host is away"))
+        pair.proxy._channel.send(messages.SidecarEnded("the host is offline"))
         await pair.step_until(wait_until(lambda: pair.loop.is_over))
         assert not model.bias.requires_grad
 
-        with pytest.warns(UserWarning, match="the host is away"):
+        with pytest.warns(UserWarning, match="the host is offline"):
             pair.loop.finish()
         assert model.bias.requires_grad
         pair.loop.finish()

@@ -49,8 +49,8 @@ def advised(pattern: str, manifest: Manifest) -> int | None:
 def test_a_billion_parameters_work_and_their_costs_are_named() -> None:
     assert find_problems(plan(1, sft={"per_device_train_batch_size": 64})) == []
     costs = describe_costs(plan(1))
-    assert "4 GB" in costs["a newcomer"]
-    assert "27 min" in costs["a newcomer"]
+    assert "4 GB" in costs["late join"]
+    assert "27 min" in costs["late join"]
     assert "a day without 2.9 GiB of free memory" in costs["disk writes"]
     assert forecast_resources(plan(1))["host_memory_bytes"] > 4e9
 

@@ -113,7 +113,7 @@ def test_the_status_says_what_the_run_waits_for_with_names_instead_of_ids() -> N
     waiting = small_run(has_trained=False)
     training = small_run(has_trained=True)
     assert waiting["waits_for"] == "waiting for trainer to get the weights"
-    assert training["waits_for"] == "peers train; the newest round was 2 s ago"
+    assert training["waits_for"] == "peers are training; the newest round was 2 s ago"
 
 
 def test_a_finished_run_has_no_state_column() -> None:
@@ -130,7 +130,7 @@ def test_the_tables_fit_eighty_columns(with_modules: bool) -> None:
     assert "\N{HORIZONTAL ELLIPSIS}" not in text
     assert max(map(len, lines)) <= 80
     assert "small-run: 1 peer is training" in text
-    assert "Peers train; the newest round" in text
+    assert "Peers are training; the newest round" in text
     assert "experts that no peer trains: 1" in text
     assert any(line.startswith("expert.1 ") for line in lines) == with_modules
 
@@ -148,7 +148,8 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
     assert public_status(status)["shares"] in text
     assert "Owners of experts: anna 0-7; ben 8-15." in text
     assert "Experts without an owner keep the base model's weights: 16-31." in text
-    assert "ben (away)" in text
+    assert "ben (offline)" in text
+    assert "away" not in text
     assert "no peer" not in text
 
 

@@ -259,7 +259,7 @@ def test_only_silence_a_goodbye_or_an_order_ends_the_wait_for_a_score(
             assert is_over_at(coordinator, now)
             return
         assert not is_over_at(coordinator, now)
-        assert "last scores of ben" in coordinator.waits_for(now)
+        assert "last evaluations of ben" in coordinator.waits_for(now)
     score(coordinator, BEN, OVERFITS[-1], now)
     assert coordinator.state.result.round == 1
 
