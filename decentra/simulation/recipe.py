@@ -281,9 +281,9 @@ def make_learner(
         micro_batches, num_labels = trainer.get_batch_samples(batches, num_batches, args.device)
         if trainer.replay is not None:
             trainer.replay.add_gradient(trainer.accelerator, number, seed)
-        loss = 0.0
+        loss: torch.Tensor | float = 0.0
         for batch in micro_batches:
-            loss += trainer.training_step(trainer.model, batch, num_labels)  # type: ignore[no-untyped-call]
+            loss += trainer.training_step(trainer.model, batch, num_labels)
         if args.max_grad_norm > 0:
             trainer.accelerator.unscale_gradients(optimizer)
             torch.nn.utils.clip_grad_norm_(parameters, args.max_grad_norm)

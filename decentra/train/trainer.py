@@ -246,7 +246,7 @@ class SwarmTrainer(SFTTrainer):
         The `Trainer` resets its sum of losses by subtraction, so a NaN would remain there forever.
         `log` reports it for the current interval instead.
         """
-        loss: Tensor = super().training_step(*args, **kwargs)
+        loss: Tensor = super().training_step(*args, **kwargs)  # type: ignore[no-untyped-call]
         self._has_non_finite_loss = ~loss.isfinite() | self._has_non_finite_loss
         return loss.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
 
