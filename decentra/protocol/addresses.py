@@ -1,6 +1,8 @@
-"""Builds and parses relayed addresses, which are used to reach peers without an open port.
+"""Builds and parses relayed libp2p addresses.
 
-A relayed address is the relay's address followed by the peer's id:
+A peer that cannot accept incoming connections, for example behind NAT, is reached through a relay:
+a public node that forwards its traffic. A relayed address is the relay's address followed by the
+peer's ID:
 
     /ip4/203.0.113.7/tcp/7410/p2p/RELAY/p2p-circuit/p2p/PEER
 """
@@ -18,7 +20,7 @@ _RELAY = re.compile(r"/\w+/[^/]+/tcp/[0-9]{1,5}/p2p/\w+")
 
 
 def relayed_address(relay: str, peer: PeerId) -> str:
-    """Returns the address of `peer` at a relay, whose address ends in `/p2p/RELAY`."""
+    """Returns the relayed address of `peer`. The `relay` address must end in `/p2p/RELAY`."""
     return f"{relay}{_SEPARATOR}{peer}"
 
 
@@ -28,7 +30,7 @@ def is_relayed(address: str) -> bool:
 
 
 def is_hidden(addresses: Iterable[str]) -> bool:
-    """Returns whether a peer has no open port, which is the case if it has a relayed address."""
+    """Returns whether any of a peer's addresses is relayed, meaning it has no open port."""
     return any(map(is_relayed, addresses))
 
 

@@ -1,12 +1,12 @@
 """Bounded types for the fields of protocol messages. `serialization` enforces the bounds.
 
-No message has an unbounded `int`, `float`, `str`, `bytes` or `tuple[X, ...]` field, and a test
-checks this. The service forwards values that it receives from peers. Two rules ensure that its own
-messages stay within the bounds:
+Messages come from untrusted peers, so no message has an unbounded `int`, `float`, `str`, `bytes` or
+`tuple[X, ...]` field. The coordinator on the host forwards values from one peer to the others. Two
+rules keep its own messages within the bounds:
 
 - A forwarded value keeps its type. A sum of forwarded values has the wider type `Total`.
-- Human-readable text that is too long is truncated instead of rejected, because it may quote other
-  text.
+- Overlong human-readable text is truncated instead of rejected. A message that quotes a
+  maximum-length text would otherwise be invalid.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from decentra.ids import MAX_EXPERTS, MAX_NAME_CHARS
 
 T = TypeVar("T")
 
-MAX_COUNT = 1 << 53  # exactly representable as a float, and therefore in a browser's JSON
+MAX_COUNT = 1 << 53  # integers up to this value are exact in float64, as used by JavaScript
 MAX_TOTAL = MAX_COUNT * MAX_COUNT
 MAX_LOSS = 1e12
 MAX_RATE = 1e18
 MAX_TIME_S = 253_370_764_800.0  # the start of the year 9999
-MAX_FRAGMENTS = 1 << 16
+MAX_FRAGMENTS = 1 << 16  # a fragment is a group of parameters that is synchronised as a unit
 MAX_ITEMS = 1 << 20
 MAX_ADDRESSES = 32
 MAX_ADDRESS_CHARS = 300
@@ -43,7 +43,7 @@ Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 Total = Annotated[int, Field(ge=0, le=MAX_TOTAL)]
 Expert = Annotated[int, Field(ge=0, lt=MAX_EXPERTS)]
 Fraction = Annotated[float, Field(ge=0, le=1)]
-Loss = Annotated[float, Field(ge=-MAX_LOSS, le=MAX_LOSS)]  # a negative log-density can be below 0
+Loss = Annotated[float, Field(ge=-MAX_LOSS, le=MAX_LOSS)]  # some losses can be negative
 Rate = Annotated[float, Field(ge=0, le=MAX_RATE)]  # per second
 Seconds = Annotated[float, Field(ge=0, le=MAX_TIME_S)]  # a duration, or Unix time
 
@@ -57,8 +57,8 @@ Addresses = Annotated[tuple[Address, ...], Field(max_length=MAX_ADDRESSES)]
 NamedValues = Annotated[tuple[tuple[Label, Loss], ...], Field(max_length=MAX_METRICS)]
 PerExpert = Annotated[tuple[T, ...], Field(max_length=MAX_EXPERTS)]
 PerFragment = Annotated[tuple[T, ...], Field(max_length=MAX_FRAGMENTS)]
-# For lists that grow with the number of peers or the age of a run. In practice, the limit on the
-# size of a message is reached first.
+# For lists that grow with the number of peers or the age of a run. In practice, the message size
+# limit is reached first.
 Many = Annotated[tuple[T, ...], Field(max_length=MAX_ITEMS)]
 
 

@@ -1,7 +1,8 @@
-"""The metrics that trainers report about themselves. The reports are not verified. No I/O.
+"""The metrics that trainers report to the host: losses, counters and timings.
 
-All monitoring outputs display `PeerEvaluation.metrics`, so adding a metric only requires a call to
-`Swarm.log`.
+The metrics are self-reported and not verified. All monitoring outputs display
+`PeerEvaluation.metrics`, which includes any values that the training loop passes to `Swarm.log`. A
+custom metric therefore needs no change to this module.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class TimeSpent:
         steps_s: Time spent in training steps and any other code of the training loop.
         rows_s: Time spent waiting for training data.
         updates_s: Time spent applying updates and exporting deltas.
-        evaluation_s: Time spent evaluating the run's weights.
+        evaluation_s: Time spent evaluating the global model.
         peers_s: Time spent waiting for other peers.
     """
 
@@ -88,17 +89,18 @@ class TrainingStats:
     """Statistics that help users interpret a trainer's held-out loss. None means unknown.
 
     Attributes:
-        num_rows: The number of training rows.
-        num_held_out_rows: The number of evaluation rows.
-        epochs: The number of passes over the training rows, excluding missed rounds.
+        num_rows: The number of training examples.
+        num_held_out_rows: The number of held-out examples.
+        epochs: The number of epochs trained, excluding missed rounds.
         logged: The latest value of each metric that the training loop has logged.
-        general_loss: The loss of the most recently evaluated weights on a general text.
+        general_loss: The loss of the most recently evaluated weights on a general-domain text, used
+            to measure forgetting.
         initial_general_loss: The loss of the base model on the same text.
         loss_rise: Set while the training or held-out loss stays far above its minimum.
-        prompt_format: The most common format of the trainer's rows.
-        num_idle_experts: The number of experts, over all layers, to which the router has recently
-            sent almost no tokens.
-        num_frozen_bits: The number of bits to which the frozen weights are quantised.
+        prompt_format: The most common prompt format in the trainer's data.
+        num_idle_experts: The number of MoE experts, over all layers, that have recently received
+            almost no tokens.
+        num_frozen_bits: The bit width of the quantised frozen weights.
         time_spent: A breakdown of the trainer's time.
         left_out: Set once the trainer has skipped a row of the run's dataset.
     """
@@ -143,7 +145,7 @@ class PeerEvaluation:
         training_round: The run's round at the time of the record.
         training_loss: The trainer's recent training loss.
         work: The trainer's cumulative counters.
-        branch: The `RunState.branch` that both rounds belong to.
+        branch: The number of rollbacks so far. It distinguishes rounds that were trained again.
     """
 
     TAG: ClassVar[str] = "peer-evaluation"

@@ -1,15 +1,17 @@
-"""Limits on the norm of a fragment's next update and on the token count that a delta may report.
+"""Limits the norm of the next update and the token count that a delta may report.
 
-A fragment is a group of parameters that is synchronised as a unit. `outer.clipping` compares the
-trainers of a round with each other. The limits in this module are based on earlier updates, so they
-also apply to a peer that is the only contributor to a round.
+These limits protect a run against faulty or malicious peers. They are tracked per fragment, a group
+of parameters that is synchronised as a unit. They complement `outer.clipping`, which compares the
+deltas within one round. The limits here are based on earlier updates, so they also work if a round
+has only one contributor.
 
-The service records the limit for the next update in the log. The reducer clips its update to that
-limit, and the host rejects an update that exceeds it. Trainers carry the clipped part over to their
-next deltas. A limit therefore only delays honest training progress, and no progress is lost unless
-`codec.error_decay` is set.
+The host records the norm limit in the run log. The peer that aggregates the fragment clips its
+update to that limit, and the host rejects an update that exceeds it. Trainers add the clipped
+remainder to their next deltas (error feedback). Clipping therefore delays an honest trainer's
+progress but does not discard it, unless `codec.error_decay` is set.
 
-No I/O, no clock, no randomness.
+A norm (`Magnitude`) has two components: the RMS of the whole fragment, and the peak, which is the
+largest per-tensor RMS. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -24,9 +26,9 @@ from decentra.ids import experts_of, module_of_fragment
 from decentra.protocol.log import FragmentState
 
 HEADROOM = 4.0  # a limit is this multiple of the moving average of the update norms
-NUM_AVERAGED = 8  # window of that average; with `HEADROOM`, a limit grows at most 3/8 per round
+NUM_AVERAGED = 8  # window of that average; a limit therefore grows by at most 37.5% per round
 EXPERT_SPREAD = 2.0  # an expert's limit is at most this multiple of the other experts' median
-MIN_SENDERS_TO_OUTVOTE = 3  # with fewer senders, clipping cannot restrain an outlier
+MIN_SENDERS_TO_OUTVOTE = 3  # fewer senders have no majority that could identify an outlier
 MIN_RMS = 1e-12
 
 # A delta may always report this many tokens, or this fraction of `stop.tokens` if that is less.
@@ -52,7 +54,7 @@ def first_limit(manifest: Manifest) -> Magnitude | None:
 
 def limit_of(manifest: Manifest, fragment_state: FragmentState) -> Magnitude | None:
     """Returns the limit on the fragment's next update, or None if there is no limit."""
-    if not manifest.outer.clipping or manifest.is_sync:  # `outer.slices` limits each delta
+    if not manifest.outer.clipping or manifest.is_sync:  # synchronous runs clip each delta instead
         return None
     return fragment_state.limit or first_limit(manifest)
 
@@ -69,7 +71,8 @@ def next_limit(
         manifest: The run's configuration.
         fragment_state: The state of the fragment before the update.
         update: The norm of the update.
-        others: The result of `limits_of_other_experts`.
+        others: The limits of other peers' experts, from `limits_of_other_experts`. They cap the
+            result.
     """
     limit = limit_of(manifest, fragment_state)
     if not manifest.outer.clipping or manifest.is_sync or not update.rms:
@@ -96,9 +99,9 @@ def limits_of_other_experts(
 ) -> list[Magnitude]:
     """Returns the limits of other peers' experts, which cap the limit of the updated expert.
 
-    The result is empty unless the fragment contains experts and the update has too few senders for
-    clipping to restrain an outlier. Without this cap, such a sender could raise its own limit round
-    by round.
+    A limit follows the average of earlier updates, so an MoE expert's only trainer could raise it
+    round by round. This cap prevents that. The result is empty if the fragment has no experts, or
+    if the update has at least `MIN_SENDERS_TO_OUTVOTE` senders.
 
     Args:
         updated: The state of the fragment that is being updated.

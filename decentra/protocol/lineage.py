@@ -1,10 +1,13 @@
-"""Determines which earlier states of a run are ancestors of its current weights. No I/O.
+"""Determines which earlier states of a run are ancestors of its current weights.
 
-A run's history can branch in two ways:
+The run log records a sequence of commits, and each commit applies updates to the weights. This
+history can fork in two ways:
 
 - A rollback deliberately discards rounds and starts a new *branch*. Branches are numbered from 0.
-- A host that starts from an old backup begins a term (a period in which one host process writes the
-  log) without the commits that were made after the backup.
+- A host restarts from an old backup, and loses the commits made after that backup. As in Raft, each
+    host process has its own *term*, which distinguishes the commits of the two histories.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ MAX_EARLIER_TERMS = 32
 
 @dataclass(frozen=True, slots=True)
 class BranchPoint:
-    """A rollback of the whole model.
+    """A rollback of the full model.
 
     Attributes:
         restored_round: The round whose weights were restored.
@@ -33,7 +36,7 @@ class BranchPoint:
 
 @dataclass(frozen=True, slots=True, order=True)
 class CommitId:
-    """Identifies a commit by the `Term.id` that wrote it and the number of commits up to it."""
+    """Identifies a commit by its term and its sequence number in the run log."""
 
     term_id: Label = ""
     num_commits: Count = 0
@@ -67,8 +70,8 @@ def is_ancestor(
 def includes_commit(last_commits: Sequence[CommitId], commit: CommitId) -> bool:
     """Returns whether a log includes a commit.
 
-    This is the check that Raft and Kafka make with a term and an offset. A commit that is older
-    than all recorded terms is assumed to be included.
+    This is the (term, offset) consistency check used by Raft and Kafka. A commit that is older than
+    all recorded terms is assumed to be included.
 
     Args:
         last_commits: The log's last commit in each of its recent terms, oldest first.

@@ -1,14 +1,24 @@
-"""The entries of a run's log, which records the decisions of the averaging service.
+"""The entries of the run log, a signed, append-only record of updates and membership changes.
 
-The log determines the weights: the weights after entry n are the weights after entry n - 1 plus the
-updates that entry n references. An encoded entry consists of its number, the hash of the previous
-entry, its tag, and its fields as canonical JSON, separated by spaces. The latest hash therefore
-authenticates the whole log.
+The log determines the global weights: the weights after entry n are the weights after entry n - 1
+plus the updates that entry n references. An encoded entry consists of its number, the hash of the
+previous entry, its tag, and its fields as canonical JSON, separated by spaces. The latest hash
+therefore authenticates the whole log. A `Snapshot` entry summarises all earlier entries.
 
-A `Snapshot` summarises all earlier entries. Each term (a period in which one host process writes
-the log) begins with a snapshot.
+Terms:
 
-No I/O, clock, randomness or keys.
+- service: the coordinator (a gRPC server) on the host. It is the only writer of the log.
+- term: as in Raft, the tenure of one host process. Each term begins with a snapshot.
+- manifest: the run's immutable configuration.
+- fragment: a group of parameters that is synchronised as a unit.
+- reducer: the peer that aggregates a fragment's deltas into an update.
+- packet: a serialised, compressed delta or update.
+- dense module: the parameters outside the experts of an MoE model. A run that trains only experts
+  has no dense module.
+- participant: a trainer that the rounds of a synchronous run wait for.
+- stage: a phase of a run with its own budget, learning rate and dataset.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -73,7 +83,7 @@ _CERTIFICATE = re.compile(rb'"certificate":"((?:[0-9a-f]{2})+)"')
 MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash and tag
 
 
-# ---------------------------------------------------------------- entries
+# ---------------------------------------------------------------- Entries
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +134,7 @@ class InviteClosed:
 
 @dataclass(frozen=True, slots=True)
 class Advertised:
-    """Records the averaging service's addresses. Disconnected peers receive them via gossip."""
+    """Records the service's addresses. Disconnected peers receive them via gossip."""
 
     TAG: ClassVar[str] = "advertised"
 
@@ -143,7 +153,7 @@ class Placed:
 
 @dataclass(frozen=True, slots=True)
 class Declared:
-    """Records the self-reported prompt format of the rows behind a trainer's subsequent deltas."""
+    """Records a trainer's self-reported prompt format, which applies to its subsequent deltas."""
 
     TAG: ClassVar[str] = "declared"
 
@@ -153,7 +163,7 @@ class Declared:
 
 @dataclass(frozen=True, slots=True)
 class Dealt:
-    """Records new readers and read positions for shards of the run's dataset."""
+    """Records which trainers read which dataset shards, and how far they have read."""
 
     TAG: ClassVar[str] = "dealt"
 
@@ -176,11 +186,12 @@ class CommittedDelta:
 
     Attributes:
         peer: The trainer.
-        process: See `DeltaId`.
-        sequence_number: See `DeltaId`.
+        process: The ID of the trainer's process, which changes on each restart.
+        sequence_number: The delta's sequence number within that process.
         num_tokens: The delta's token count, as the maximum over its fragments.
         is_clipped: Whether the delta was clipped in at least one fragment.
-        kept: The mean of `IncludedDelta.kept` over the delta's fragments, weighted by size.
+        kept: In a synchronous run, the fraction of the trainer's contribution that was merged. This
+            is a size-weighted mean over the delta's fragments.
         num_credited_tokens: The tokens that this commit adds to the trainer's total. A delta's
             fragments may be spread over several commits, and only one of them credits the tokens.
     """
@@ -199,21 +210,21 @@ class Update:
     """One fragment's update in a commit.
 
     Attributes:
-        fragment: The fragment.
+        fragment: The ID of the updated fragment.
         update: The digest of the update's packet.
         num_bytes: The size of that packet.
         weights: The digest of the weights after the update.
         senders: The merged deltas, as indices into `Commit.senders`.
         tokens: The token count of each expert in the fragment, or a single count if the fragment
             has no experts.
-        num_credited_tokens: The tokens that the update adds to the total of a run without a dense
-            module. See `num_tokens`.
+        num_credited_tokens: The update's contribution to the run's token total. Only used in runs
+            without a dense module.
         reducer: The peer that computed the update.
         step_fraction: The factor by which the update was scaled down, or 1. The update contains
             this fraction of each delta, and the trainers send the rest later.
         limit: The limit on the norm of the fragment's next update. See `limits`.
-        residual: The digest of the compression error, if there is any. The reducer stores this
-            blob, and it is added to the next update (error feedback).
+        residual: The digest of the compression error, if any. The reducer stores this error and
+            adds it to the next update (error feedback).
     """
 
     fragment: FragmentId
@@ -257,7 +268,7 @@ class Participant:
 
     Attributes:
         name: The name of the trainer, which may not have joined yet.
-        invite: The id of the invite that the host printed for this trainer, if any.
+        invite: The id of the invite that the host issued for this trainer, if any.
         data_size: The amount of data that the trainer has declared; None until it has joined.
         is_excused: Whether rounds proceed without this trainer until it reconnects.
     """
@@ -271,7 +282,7 @@ class Participant:
 
     @property
     def size(self) -> int:
-        """The number of rows, or of steps if the rows are unknown; 0 until the trainer joins."""
+        """The number of examples, or of steps if that is unknown; 0 until the trainer joins."""
         return 0 if self.data_size is None else self.data_size.num_rows or self.data_size.num_steps
 
 
@@ -293,10 +304,10 @@ class ClosedRound:
     """A completed round of a synchronous run.
 
     Attributes:
-        weights: The `digest_of_all` of the weights after the round.
-        kept: For each participant that was on the roster, the fraction of its slice (its local
-            steps for the round) that was merged; None if it missed the round.
-        sizes: For each of these participants, its `Participant.size` at the time of the round.
+        weights: The digest of the full model after the round.
+        kept: The merged fraction of each participant's contribution, in roster order. None for a
+            participant that missed the round.
+        sizes: Each participant's dataset size during the round, in the same order.
         num_bytes: The total size of the round's updates.
     """
 
@@ -308,13 +319,13 @@ class ClosedRound:
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """A participant's validation losses for the weights of a closed round. See `results`.
+    """A participant's validation losses for the weights of a completed round. See `results`.
 
     Attributes:
         name: The participant.
         round: The round; 0 for the initial weights.
-        loss: The loss on the participant's held-out rows, if it has any.
-        general_loss: The loss on a general text, if the model was pretrained.
+        loss: The loss on the participant's held-out data, if it has any.
+        general_loss: The loss on a general-domain text, if the model was pretrained.
     """
 
     TAG: ClassVar[str] = "score"
@@ -342,8 +353,8 @@ class Rollback:
         reason: A human-readable explanation.
         keeps_progress: Whether trainers keep their local progress since their last merged delta. If
             False, they discard it.
-        round: In a synchronous run, the round to which all fragments are restored.
-        lr_factor: The factor that the recipe applies to its learning rate from now on. None leaves
+        round: In a synchronous run, the target round for all fragments.
+        lr_factor: The new learning rate multiplier for the built-in training script. None leaves
             the factor unchanged.
         restored_round: In an asynchronous run, the round whose weights the organiser has restored.
             The run's round number does not decrease.
@@ -401,9 +412,9 @@ class Staged:
     """Starts a new stage, and resumes the run if it has ended.
 
     Attributes:
-        plan: The result of `StageSpec.encode`.
-        signature: The run key's signature of `plan`, so that a host cannot invent a stage.
-        start: The run's round and token counts, from which the stage's budget is measured.
+        plan: The serialised stage configuration (`StageSpec`).
+        signature: The organiser's signature of `plan`. It prevents the host from forging a stage.
+        start: The run's round and token counts at the start of the stage.
     """
 
     TAG: ClassVar[str] = "staged"
@@ -425,7 +436,7 @@ class FragmentState:
     """The state of one fragment, derived from the log.
 
     Attributes:
-        fragment: The fragment.
+        fragment: The fragment's ID.
         weights: The digest of the fragment's weights.
         entry: The number of the log entry that produced these weights.
         num_updates: The number of updates applied so far.
@@ -433,14 +444,14 @@ class FragmentState:
             fragment has no experts.
         num_bytes: The size of the latest update.
         num_rollbacks: The number of times that the fragment was rolled back.
-        num_resets: The number of these rollbacks in which trainers discarded their local progress.
+        num_resets: The number of these rollbacks that also discarded the trainers' local progress.
         round: The round of the latest update. Only used in synchronous runs and in runs without a
             dense module.
         num_credited_tokens: In a run without a dense module, the sum of
             `Update.num_credited_tokens`.
         limit: The norm limit that the latest update set. Read it with `limits.limit_of`.
         reducer: The reducer of the latest update.
-        residual: The residual of the latest update. See `Update`.
+        residual: The digest of the latest update's compression error.
     """
 
     fragment: FragmentId
@@ -469,13 +480,13 @@ class Member:
     Attributes:
         peer: The peer's id.
         role: The peer's role.
-        name: The peer's name, which cannot be confused with the name of another member.
+        name: The peer's unique display name.
         rights: The permissions from the invite that the peer used most recently.
         experts: The experts that the peer trains.
         contributed: The run's commit count when the peer's latest delta was merged; 0 if none has
             been merged.
         earlier_rights: The permissions from the invites that the peer used earlier.
-        prompt_format: See `Declared`.
+        prompt_format: The prompt format of the peer's training data, as reported by the peer.
         num_tokens: The tokens of the peer's merged deltas, including rounds that were later rolled
             back.
     """
@@ -521,36 +532,36 @@ class Snapshot:
 
     Attributes:
         term: The term of this entry and the following ones.
-        certificate: The statement, signed by the run key, that certifies the term's service key.
+        certificate: The certificate for the service's key, signed by the organiser's run key.
         host: The storage peer that runs alongside the service.
         fragment_states: The states of all fragments.
         members: The admitted peers, oldest first.
         merged_deltas: Each peer's most recently merged deltas, with the indices of their fragments.
         num_commits: The number of commits so far.
         invite_uses: The number of peers that joined with each invite.
-        closed_invites: See `InviteClosed`.
+        closed_invites: The IDs of invites that no longer admit new peers.
         revoked: The ids of revoked peers and invites.
-        addresses: See `Advertised`.
+        addresses: The service's network addresses.
         stop_reason: Why the run is ending; None if it is not.
-        is_over: See `Ended`.
-        resumed: See `Resumed`.
-        has_started: See `Started`.
+        is_over: Whether the run has ended.
+        resumed: The run's round and token counts when it was last resumed.
+        has_started: Whether the initial wait for trainers is over.
         participants: The roster, oldest first.
-        allowed: See `Allowed`.
+        allowed: The names of the trainers that are exempt from clipping.
         closed_rounds: All completed rounds of a synchronous run, oldest first.
-        first_missing_round: The first closed round whose updates the host did not have when its
-            term began; 0 if the initial weights were missing. See `RunState.kept_rounds`.
-        scores: The validation losses of the closed rounds.
-        result: See `Ended`.
-        lr_factor: See `Rollback`.
+        first_missing_round: The first gap in the host's update history at the start of its term; 0
+            if the initial weights were missing. See `RunState.kept_rounds`.
+        scores: The validation losses of the completed rounds.
+        result: The round selected as the final model of a synchronous run.
+        lr_factor: The learning rate multiplier, which a rollback can change.
         stages: The stages that follow the manifest's initial stage, oldest first.
-        milestones: See `RunState`.
-        num_dealt_shards: See `shards.ShardTable`.
-        unfinished_shards: See `shards.ShardTable`.
-        branch_points: The rollbacks of the whole model, oldest first.
+        milestones: The rounds that the host keeps as permanent checkpoints.
+        num_dealt_shards: The number of dataset shards assigned so far.
+        unfinished_shards: The assigned shards that still have unread rows.
+        branch_points: The rollbacks of the full model, oldest first.
         last_commits: The last commit of each recent term that has commits, oldest first.
-        abandoned_commit: The end of a shorter history that the organiser has replaced in a
-            take-over. Peers do not keep a copy of its weights.
+        abandoned_commit: The last commit of a shorter history that the organiser discarded during a
+            failover to a new host. Peers do not back up that history's weights.
     """
 
     TAG: ClassVar[str] = "snapshot"
@@ -609,7 +620,7 @@ Entry = (
 _ENTRY_CLASSES = serialization.classes_by_tag(*get_args(Entry))
 
 
-# ---------------------------------------------------------------- encoding
+# ---------------------------------------------------------------- Encoding
 
 
 @dataclass(frozen=True, slots=True)
@@ -714,7 +725,7 @@ def _split(encoded: bytes) -> tuple[bytes, bytes, bytes]:
     return number, previous_hash, packed
 
 
-# ---------------------------------------------------------------- applying entries
+# ---------------------------------------------------------------- Applying entries
 
 
 def fragment_states_after(
@@ -725,7 +736,7 @@ def fragment_states_after(
     Args:
         fragment_states: The states before the entry. Fragments without a state are ignored.
         number: The number of the entry.
-        entry: The entry.
+        entry: The entry to apply.
     """
     moved = {}
     match entry:
@@ -753,8 +764,8 @@ def _updated(
     `run_round` is the run's round before the entry, or None if the rounds are counted by the
     updates of a dense module.
     """
-    # Peers update the buffers at different times. Counting these updates would add one round per
-    # peer.
+    # Updates to module buffers do not advance the round. Each peer sends them at a different time,
+    # so counting them would add one round per peer.
     if run_round is None or module_of_fragment(update.fragment) in BUFFER_MODULES:
         own_round = 0
     else:
@@ -794,7 +805,7 @@ def _rolled_back(
     )
 
 
-# ---------------------------------------------------------------- the progress of a run
+# ---------------------------------------------------------------- Run progress
 
 
 def digest_of_all(weights: Mapping[FragmentId, Digest]) -> Digest:
@@ -829,8 +840,8 @@ def num_tokens(fragment_states: Collection[FragmentState]) -> int:
     """Returns the number of trained tokens in the log, each counted once.
 
     If the run has a dense module, this is the smallest token count of any dense fragment. Otherwise
-    the coordinator credits each peer's tokens to the first fragment of its lowest-numbered expert,
-    and this is the sum of the credited tokens.
+    the service credits each peer's tokens to the first fragment of its lowest-numbered expert, and
+    this is the sum of the credited tokens.
 
     Args:
         fragment_states: The states of all fragments of the run.
@@ -845,7 +856,7 @@ def _dense_states(fragment_states: Iterable[FragmentState]) -> list[FragmentStat
     return [state for state in fragment_states if module_of_fragment(state.fragment) == DENSE]
 
 
-# ---------------------------------------------------------------- the status of a delta
+# ---------------------------------------------------------------- Delta status
 
 
 def updates_in(entry: Entry) -> list[tuple[Update, list[CommittedDelta]]]:
@@ -878,8 +889,8 @@ class Fate(Enum):
 def fate(delta: DeltaId, fragment_state: FragmentState, newest: MergedDelta | None) -> Fate:
     """Returns whether a delta is still open, has been merged, or is void.
 
-    The result depends only on the current state, not on the entries that led to it. Peers that skip
-    entries therefore reach the same result as the service and as peers that read every entry.
+    The result depends only on the current state. A peer that catches up from a snapshot therefore
+    gets the same result as a peer that has read every entry.
 
     Args:
         delta: The id of the delta.
@@ -895,7 +906,7 @@ def fate(delta: DeltaId, fragment_state: FragmentState, newest: MergedDelta | No
     return Fate.OPEN if delta.num_rollbacks == fragment_state.num_rollbacks else Fate.VOID
 
 
-# ---------------------------------------------------------------- messages about the log
+# ---------------------------------------------------------------- Log replication
 
 
 @dataclass(frozen=True, slots=True)

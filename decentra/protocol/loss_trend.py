@@ -1,10 +1,11 @@
 """Detects divergence or overfitting, i.e. a loss that stays far above its minimum.
 
-Each trainer tracks its own losses, because no other party sees all of them. `status`, `pull` and
-`simulate` print a warning if at least half of the peers detect a rise.
+Each trainer averages its own losses over windows of one or more rounds, and reports a rise if its
+latest windows are far above its best window. The `status`, `pull` and `simulate` commands print a
+warning if at least half of the trainers report a rise.
 
-There are two limitations: a trainer loses its minimum when it restarts, and a `Trainer` reports a
-loss only every `logging_steps` steps. No I/O, no clock.
+There are two limitations. The minimum is not persisted across restarts, and a Hugging Face
+`Trainer` reports its loss only every `logging_steps` steps.
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ from decentra.protocol.bounds import MAX_LOSS, Count, Loss
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.runtime.units import format_some
 
-# The loss jumps after each update and falls until the next one, so windows span whole rounds.
+# The minimum window length. Windows also end on round boundaries, because the local loss follows a
+# sawtooth: it jumps at each synchronisation and falls until the next one.
 MIN_WINDOW_STEPS = 10
-NUM_HIGH_WINDOWS = 2
-# A window is high if its mean exceeds the lowest mean by this fraction of the first loss, plus the
-# noise.
+NUM_HIGH_WINDOWS = 2  # this many consecutive high windows count as a rise
+# A window is high if its mean exceeds the lowest mean by this fraction of the first loss, plus a
+# noise margin.
 MIN_RISE = 0.25
-# The noise of a single loss value is estimated as this multiple of the mean increase between
+# The noise margin for a single loss value is computed as this multiple of the mean increase between
 # consecutive values, which is about three standard deviations.
 NOISE_FACTOR = 6.0
 
@@ -36,7 +38,7 @@ class LossRise:
 
     Attributes:
         lowest: The lowest mean loss of any window of rounds.
-        best_round: The round at which that window ended.
+        best_round: The last round of that window.
         newest: The mean loss of the latest window.
     """
 

@@ -1,11 +1,21 @@
-"""The messages between peers and the averaging service. No I/O, no clock, no randomness.
+"""The messages that peers exchange with the service, the coordinator (gRPC server) on the host.
 
-Peers report their own state. The service sends each log entry once and in order. It also sends the
-desired state: the latest plan and the latest view of each peer. A peer acts on the difference
-between that state and its own, so no special messages are needed to handle message loss, restarts
-or new peers.
+Terms:
 
-Every field has a bounded type. See `bounds`.
+- log: the run's signed, append-only log of updates and membership changes.
+- term: as in Raft, the tenure of one host process.
+- fragment: a group of parameters that is synchronised as a unit.
+- reducer: the peer that aggregates a fragment's deltas into an update.
+- packet: a serialised, compressed delta or update.
+- plan: the current reducer assignment and the schedule for sending deltas.
+- view: the service's summary of the run and of each peer.
+
+Peers report their own state. The service sends each log entry once and in order, along with the
+latest plan and view. Plans and views describe state instead of giving commands, and a peer
+reconciles its own state with them. Lost messages, restarts and new peers therefore need no special
+handling.
+
+Every field has a bounded type (see `bounds`). This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -58,7 +68,7 @@ class Role(StrEnum):
 
 
 class Route(StrEnum):
-    """How a peer is connected to the peers that reduce its deltas."""
+    """How a trainer is connected to its reducers."""
 
     DIRECT = "direct"
     RELAYED = "relayed"
@@ -67,10 +77,10 @@ class Route(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Term:
-    """A period in which one host process writes the log. Peers follow the highest term.
+    """The tenure of one host process as the log's writer. Peers follow the highest term.
 
     Attributes:
-        generation: The generation in the service's certificate. It increases with each take-over.
+        generation: A number that increases with each failover to a new host.
         service_key: The service's public key in hex, which breaks ties.
         start: A number that increases each time the service starts.
         id: A random label, so that two hosts restored from the same backup have different terms.
@@ -83,7 +93,7 @@ class Term:
 
     @property
     def host(self) -> tuple[int, str]:
-        """The part of the term that the run key certifies. All terms of one host share it."""
+        """The host's identity, as certified by the organiser. It is stable across restarts."""
         return self.generation, self.service_key
 
 
@@ -93,8 +103,8 @@ NO_TERM = Term()
 def next_number(previous: int, wall_s: float) -> int:
     """Returns the next `Term.generation` or `Term.start`.
 
-    The number is at least the Unix time in milliseconds. A host restored from an old backup
-    therefore still exceeds the numbers that were issued after the backup.
+    The number is at least the Unix time in milliseconds. It therefore keeps increasing even if
+    `previous` comes from an old backup.
     """
     return min(max(previous + 1, int(1000 * wall_s)), MAX_COUNT)
 
@@ -110,16 +120,16 @@ class LogPosition:
 
 @dataclass(frozen=True, slots=True)
 class DeltaId:
-    """Identifies a delta among those of its trainer.
+    """Identifies one of a trainer's deltas.
 
     Attributes:
         process: The id of the trainer's process, which differs each time the peer starts.
         sequence_number: Increases with each delta that the process encodes.
-        num_rollbacks: `log.FragmentState.num_rollbacks` of the trainer's committed weights.
-        term_id: The `Term.id` of the log when the delta was last sent.
+        num_rollbacks: The fragment's rollback count in the trainer's copy of the global model. A
+            later rollback invalidates the delta.
+        term_id: The ID of the current term when the delta was last sent.
         round: In a synchronous run, the round that the delta belongs to; otherwise 0.
-        start: In a synchronous run, the `log.digest_of_all` of the weights from which the trainer
-            started the round's local steps.
+        start: In a synchronous run, the digest of the global model at the start of the round.
     """
 
     process: Label
@@ -135,7 +145,7 @@ class DataSize:
     """The amount of data that a trainer declares in a synchronous run. It is not verified.
 
     Attributes:
-        num_rows: The number of training rows; 0 if the training loop does not report it.
+        num_rows: The number of training examples; 0 if the training loop does not report it.
         num_steps: The total number of optimizer steps over all epochs.
     """
 
@@ -164,7 +174,7 @@ class ResumePoint:
 NEVER_RESUMED = ResumePoint()
 
 
-# ---------------------------------------------------------------- peer -> service
+# ---------------------------------------------------------------- Peer to service
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,12 +183,12 @@ class Hello:
 
     Attributes:
         peer: The sender.
-        process: See `DeltaId`.
+        process: The ID of the sender's process, which changes on each restart.
         role: The role that the peer was admitted with.
         name: The requested name, in case the peer has to be admitted again.
-        addresses: The addresses at which other peers can reach the peer.
+        addresses: The sender's network addresses.
         position: The latest log entry that the peer has received.
-        revoked: The ids that are revoked in the peer's copy of the log.
+        revoked: The IDs of revoked peers and invites, according to the sender's copy of the log.
         experts: The specific experts that the peer requires, if any.
         num_experts: The requested number of experts, if any.
         max_held_experts: The maximum number of experts that fit in the peer's memory, if known.
@@ -211,8 +221,7 @@ class IncludedDelta:
         delta_id: The id of the delta.
         num_tokens: The number of tokens that the delta was trained on.
         is_clipped: Whether clipping reduced the delta's weight. See `outer.clipping`.
-        kept: In a synchronous run, the fraction of the trainer's slice (its local steps for the
-            round) that the update contains.
+        kept: In a synchronous run, the fraction of the trainer's contribution that was merged.
     """
 
     peer: PeerId
@@ -227,16 +236,17 @@ class UpdateReport:
     """Describes an update. The reducer sends it to the host, which forwards it to the service.
 
     Attributes:
-        fragment: The fragment.
-        start: `log.FragmentState.entry` before the update.
+        fragment: The ID of the updated fragment.
+        start: The version of the weights that the update applies to, as a log entry number.
         reducer: The peer that computed the update.
         update: The digest of the update's packet.
         num_bytes: The size of that packet.
         included: The deltas that were merged into the update.
         tokens: The token count of each expert in the fragment, or a single count if the fragment
             has no experts.
-        step_fraction: See `log.Update`.
-        residual: See `log.Update`.
+        step_fraction: The factor that the update was scaled down by, or 1. Trainers send the
+            remainder of their deltas later.
+        residual: The digest of the compression error, which is kept for error feedback.
         magnitude: The norm of the update, measured by the host.
         weights: The digest of the weights after the update, computed by the host.
     """
@@ -268,23 +278,24 @@ class Counters:
         loss: The recent training loss.
         tokens_per_s: The recent training throughput.
         state: A human-readable status, such as "training" or "fetching weights".
-        expert_tokens: Pairs of an expert and the number of tokens that were routed to it.
+        expert_tokens: (expert, number of routed tokens) pairs.
         max_upload_bytes_per_s: The peer's upload limit; 0 if there is none.
-        held_out_loss: The loss of the run's weights on the peer's held-out data.
+        held_out_loss: The loss of the global model on the peer's held-out data.
         initial_held_out_loss: The loss of the initial weights on the same data.
-        held_out_round: The round (`log.num_rounds`) of the most recently evaluated weights.
-        held_out_weights: The `log.digest_of_all` of those weights.
-        stats: Further statistics, such as row counts, epochs and the learning rate.
+        held_out_round: The round of the most recently evaluated global model.
+        held_out_weights: The digest of that model's weights.
+        stats: Further statistics, such as dataset sizes, epochs and the learning rate.
         route: The least direct route to any of the peer's current reducers; None for the host, or
             if the route is unknown.
         num_reduced_fragments: The number of fragments that the peer reduces.
         round_steps: In an asynchronous run, the typical number of local steps per delta; 0 if
             unknown.
-        branch: The `RunState.branch` on which the losses were measured.
+        branch: The run's rollback count when the losses were measured.
         is_non_finite: Whether the peer has paused because its steps keep producing NaN or infinite
             values.
         is_disk_full: Whether the peer has no disk space left for updates.
-        rescued_round: The highest round of which the peer saved a copy because the host lost it.
+        rescued_round: The round of the peer's latest rescue checkpoint, if any. A peer saves one
+            when the host has lost rounds that the peer still has.
     """
 
     num_steps: Count = 0
@@ -328,24 +339,23 @@ class Counters:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A periodic message with which a peer shows that it is alive and reports its state.
+    """A peer's periodic liveness and status report.
 
     Attributes:
-        position: The number of the latest log entry whose weights the peer has; 0 if it has no
-            weights yet.
+        position: The version of the peer's weights, as a log entry number; 0 if it has no weights
+            yet.
         counters: The peer's statistics.
         is_done: Whether the peer has finished all its steps and they have been committed.
-        failed_peers: The peers to which requests have recently failed, and the sender itself if its
-            disk is full. These peers are not used as reducers.
-        stuck_weights: The fragments whose latest weights the peer could not download from any
-            source, each with the digest of the weights that it has instead. Only the host's value
-            is used.
-        progress_bytes: The bytes downloaded so far, excluding data that a source sent repeatedly.
-            Only the host's value is used.
-        data_size: The amount of training data. Sending it enrols a trainer in a synchronous run.
-        delivered: The trainers whose deltas for the open round the peer has stored. Only the host's
+        failed_peers: The peers that recently failed the sender's requests, plus the sender itself
+            if its disk is full. These peers are not used as reducers.
+        stuck_weights: The fragments that failed to download, each paired with the digest of the
+            sender's outdated copy. Only the host's value is used.
+        progress_bytes: The bytes downloaded so far, excluding retransmissions. Only the host's
             value is used.
-        trained: Those of `delivered` whose deltas are not empty.
+        data_size: The amount of training data. Sending it enrols a trainer in a synchronous run.
+        delivered: The trainers that have uploaded their deltas for the current round. Only the
+            host's value is used.
+        trained: The subset of `delivered` with non-empty deltas.
     """
 
     TAG: ClassVar[str] = "heartbeat"
@@ -380,7 +390,7 @@ class Goodbye:
 PeerMessage = Hello | UpdateReport | Heartbeat | ShardReport | Goodbye
 
 
-# ---------------------------------------------------------------- service -> peer
+# ---------------------------------------------------------------- Service to peer
 
 
 @dataclass(frozen=True, slots=True)
@@ -389,7 +399,7 @@ class SlowTrainers:
 
     Attributes:
         trainers: The ids of the slow trainers.
-        delta_tokens: The number of tokens that each of them trains on before it sends a delta.
+        delta_tokens: The number of tokens that a slow trainer processes per delta.
     """
 
     trainers: Many[PeerId] = ()
@@ -398,14 +408,13 @@ class SlowTrainers:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The current assignment of reducers, and the schedule on which trainers send their deltas.
+    """The current reducer assignment and the schedule for sending deltas.
 
     Attributes:
-        reducers: Pairs of a fragment and the peer that reduces it. The host reduces all fragments
-            that are not listed.
-        current_trainers: If trainers take turns, the trainers that may send deltas now; otherwise
-            empty.
-        slow: The trainers that send deltas less often. They are not assigned turns.
+        reducers: (fragment, reducer) pairs. The host reduces all fragments that are not listed.
+        current_trainers: With client sampling, the trainers sampled for this round. Empty if all
+            trainers may send.
+        slow: The trainers that send deltas less often. They are exempt from sampling.
     """
 
     TAG: ClassVar[str] = "plan"
@@ -420,7 +429,7 @@ class PeerView:
     """The service's view of one peer.
 
     `is_live` is True while the peer is connected and responsive, and `experts` lists the experts
-    that it trains. The other fields come from the peer's admission, its `Hello` and its latest
+    that it trains. The other fields come from the peer's credential, its `Hello` and its latest
     `Heartbeat`.
     """
 
@@ -445,7 +454,7 @@ class PeerView:
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The experts that are permanently assigned to a peer, and the peer's name at admission."""
+    """A peer's permanently assigned subset of the experts of an MoE model."""
 
     peer: PeerId
     name: Label
@@ -459,13 +468,16 @@ class ClockView:
     Attributes:
         progress: The fraction of the budget that is used; None if the run has no budget.
         time_left_s: The estimated time remaining; None if there is no estimate yet.
-        awaited: The names of the trainers that have not yet delivered for the open round.
-        delivered: The names of the trainers whose deltas for that round the host has stored.
-        num_trained: How many of these trainers have sent deltas that are not empty.
+        awaited: The names of the trainers that have not yet uploaded their deltas for the current
+            round.
+        delivered: The names of the trainers that have uploaded them.
+        num_trained: The number of trainers in `delivered` with non-empty deltas.
         waits_for: A sentence that describes which peers the run is waiting for, and for how long.
             Empty if the run is not waiting.
-        is_held_up: Whether an awaited peer is absent, so that the organiser may have to intervene.
-        is_notable: Whether the run is held up, or the wait has lasted at least a minute.
+        is_held_up: Whether the run is blocked by an absent peer. The organiser may have to
+            intervene.
+        is_notable: Whether to highlight the wait, because the run is blocked or has waited for at
+            least a minute.
     """
 
     progress: Fraction | None = None
@@ -522,17 +534,17 @@ class Rejected:
     detail: Text
 
 
-# ---------------------------------------------------------------- service -> reader
+# ---------------------------------------------------------------- Service to client
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class RestorePoint:
-    """The weights of the whole model at the end of a round.
+    """The weights of the full model at the end of a round.
 
     Attributes:
         round: The round; 0 for the initial weights.
         entry: The number of the latest log entry that contributed to the weights.
-        weights: The `log.digest_of_all` of the weights.
+        weights: The digest of the full model's weights.
     """
 
     round: Count
@@ -542,11 +554,11 @@ class RestorePoint:
 
 @dataclass(frozen=True, slots=True, order=True)
 class RoundCheckpoint:
-    """A round that the host has stored.
+    """A checkpoint that the host saved at the end of a round.
 
     Attributes:
         point: The round and its weights.
-        index: The digest of its file list, a `RoundIndex`.
+        index: The digest of the checkpoint's file list.
         commit: The log's newest commit when the round was stored.
     """
 
@@ -562,8 +574,9 @@ class Diagnostics:
     Attributes:
         reason: A description of what the run is doing or waiting for.
         evaluations: The latest evaluation of each trainer.
-        clipped: The peers with clipped deltas, each with the clipped fraction of its recent deltas.
-        num_passes: The number of passes over the run's dataset; None if the run has no dataset.
+        clipped: (peer, fraction of recent deltas clipped) for each peer with clipped deltas.
+        num_passes: The number of epochs over the run's public dataset; None if the run has no
+            dataset.
         checkpoints: The earlier rounds that are available to `pull --round`, in addition to the
             round history of a synchronous run.
         is_stalled: Whether no round has completed for a while and none is about to complete.

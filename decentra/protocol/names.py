@@ -1,8 +1,8 @@
-"""Peer names, and how the organiser's commands refer to a peer or an invite. No I/O.
+"""Assigns unique peer names, and parses references to peers and invites in admin commands.
 
-The service assigns a peer's name once, at admission. No two names in a run look alike, and no name
-looks like an id. The format of a command's argument therefore determines whether it is a name or an
-id, regardless of which names peers choose.
+The host assigns a peer's name once, when the peer joins. No two names in a run look alike, and no
+name looks like an ID. An argument such as the target of `decentra revoke` is therefore unambiguous,
+regardless of which names peers choose.
 """
 
 from __future__ import annotations

@@ -1,15 +1,17 @@
-"""Decides when a trainer in an asynchronous run sends a delta. No I/O, no clock, no randomness.
+"""Decides when a trainer in an asynchronous run sends a delta.
 
-Averaging deltas from few local steps with deltas from many local steps makes less progress than the
-fast trainers would make alone. Clipping also scales the large deltas down to the norm of the small
-ones. The fastest trainers therefore set the pace of the rounds, and trainers that are less than
-half as fast are classified as *slow*. Rounds do not wait for slow trainers. They send less often,
-so that all deltas cover a similar number of tokens. In pretraining, the outer step also
-down-weights their deltas by staleness (`Clipper.record_round`).
+If slow and fast trainers sent deltas equally often, the slow trainers' deltas would cover few steps
+and dilute the average. Clipping would also shrink the fast trainers' deltas to the norm of the
+small ones. The fastest trainers therefore set the *pace*, and a trainer below half of that speed is
+classified as *slow*. Rounds do not wait for slow trainers. They send less often, so that all deltas
+cover a similar number of tokens. In pretraining, the outer optimizer also down-weights their deltas
+by staleness (`Clipper.record_round`).
 
 Speeds are self-reported. The pace is the median speed of the three fastest trainers, so one false
 report cannot raise it above the speed of an honest trainer. Two colluding trainers can raise it.
-See "slow trainers" in tests/bench/LOG.md for the experiments.
+
+The host sends the resulting schedule to all peers as a `Plan`. This module performs no I/O. See
+"slow trainers" in tests/bench/LOG.md for the experiments.
 """
 
 from __future__ import annotations
@@ -26,8 +28,9 @@ from decentra.protocol.messages import Counters, Plan, SlowTrainers
 
 NUM_PACE_SETTERS = 3
 SLOW_FRACTION = 0.5  # A trainer below this fraction of the pace is slow.
-# A slow trainer's delta covers this fraction of a fast trainer's tokens. Above one half, the fast
-# trainers are not clipped. Larger values increase staleness and result in a higher loss.
+# A slow trainer's delta covers this fraction of a fast trainer's tokens. It must exceed 0.5, or the
+# fast trainers' deltas would be clipped as outliers. Much larger values increase staleness and the
+# loss.
 DELTA_FRACTION = 0.6
 # A slow trainer sends a delta after at most this many steps, regardless of what other peers report.
 MAX_WITHHELD_STEPS = MEASURED_ROUND_STEPS[-1]
@@ -39,9 +42,10 @@ def find_slow_trainers(
     """Returns the slow trainers, and the number of tokens that each of their deltas should cover.
 
     A trainer is slow if it is slow relative to all trainers, and also relative to the trainers of
-    each of its experts. Without the second condition, one trainer that claims to be fast could take
-    control of an expert. Experts with fewer than three trainers are ignored, because they have no
-    majority to protect.
+    each of its MoE experts. Without the second condition, a trainer that claims to be fast could
+    get an expert's other trainers classified as slow, and then update that expert alone. Experts
+    with fewer than three trainers are ignored, because their trainers cannot outvote an outlier
+    anyway.
 
     Args:
         reports: The newest counters of each active trainer.
@@ -69,8 +73,8 @@ def find_slow_trainers(
 def _fast_among(ranked: Sequence[PeerId], reports: Mapping[PeerId, Counters]) -> set[PeerId]:
     """Returns the trainers that are not slow. `ranked` is sorted from fastest to slowest.
 
-    The result always includes the three fastest trainers, so that a reducer has a majority to wait
-    for. It also includes trainers that have not reported a speed yet.
+    The result always includes the three fastest trainers, so that each round has enough deltas to
+    outvote an outlier. It also includes trainers that have not reported a speed yet.
     """
     fastest = ranked[:NUM_PACE_SETTERS]
     min_speed = SLOW_FRACTION * median_low(reports[peer].tokens_per_s for peer in fastest)
@@ -95,7 +99,7 @@ def is_delta_due(
     The caller also enforces `rounds.min_interval_s`, and always sends the final delta.
 
     Args:
-        plan: The service's current plan.
+        plan: The host's current schedule.
         rounds: The run's settings.
         trainer: The trainer's id.
         num_steps: The number of local steps since the trainer's previous delta.
@@ -109,14 +113,15 @@ def is_delta_due(
 
 
 def active_fraction(plan: Plan, senders: Collection[PeerId], trainers: Collection[PeerId]) -> float:
-    """Returns the factor by which the outer step is scaled when trainers take turns, or 1.
+    """Returns the scale factor for the outer step under partial participation, or 1.
 
-    The factor is below 1 because each delta then contains the local steps of several rounds.
+    If only a sample of the trainers sends in each round, each delta accumulates several rounds of
+    local steps. Scaling by the participating fraction compensates for the larger deltas.
 
     Args:
-        plan: The service's current plan.
+        plan: The host's current schedule.
         senders: The trainers whose deltas are in the step.
-        trainers: All trainers of the fragment.
+        trainers: All trainers of the parameters that the step updates.
     """
     if not plan.current_trainers:
         return 1.0

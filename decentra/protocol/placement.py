@@ -1,7 +1,8 @@
-"""Pure functions that assign experts to peers.
+"""Pure functions that assign the experts of an MoE model to peers.
 
-Experts are assigned in groups, starting with the groups that have the fewest trainers. Rendezvous
-hashing breaks ties, so the result does not depend on the order in which peers are listed.
+Each peer trains a subset of the experts, called its *share*. Experts are assigned in fixed groups,
+starting with the groups that have the fewest trainers. A group without a trainer is *orphaned*.
+Rendezvous hashing breaks ties, so the result does not depend on the order of the peers.
 """
 
 from __future__ import annotations
@@ -177,7 +178,7 @@ def give_back(
         groups: The run's groups of experts.
         count: The default number of experts per peer. No peer is left with fewer.
         flexible: The peers that may lose experts. Peers with more experts are considered first.
-        settled: The peers that can be relied on to train their experts.
+        settled: The experts of the peers that have finished downloading the weights.
 
     Returns:
         The affected peer with its remaining experts; empty if no group can be unassigned.

@@ -1,4 +1,9 @@
-"""Determines which experts `pull --without` resets, and which other peers are affected. No I/O."""
+"""Plans the removal of a peer's contribution from an MoE model (`decentra pull --without`).
+
+In a run with fixed expert assignment, each peer owns a subset of the experts, called its *share*.
+Removing a peer resets those experts to the base model's weights. This module determines which
+experts to reset, and which other peers lose training as a result. It performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ class Removal:
     Attributes:
         peers: The names of the removed peers.
         experts: The experts to reset.
-        also_lost: For each other peer, the experts that it trained and that are also reset.
+        also_lost: Maps each remaining peer to its experts that are also reset.
         has_dense_parameters: Whether the removed peers also trained dense parameters. These are not
             reset.
     """

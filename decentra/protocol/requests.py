@@ -1,7 +1,15 @@
-"""Requests for bulk transfers, sent over gRPC to the host and over libp2p between peers. No I/O.
+"""Requests for bulk transfers, sent over gRPC to the host and over libp2p between peers.
 
 A request is a single message. An upload request is followed by the packets that it announces. The
 response is a sequence of chunks or an error. `LocalPeer` handles requests from both transports.
+
+Terms:
+
+- fragment: a group of parameters that is synchronised as a unit.
+- reducer: the peer that aggregates a fragment's deltas into an update.
+- packet: a serialised, compressed delta or update.
+- blob: a content-addressed file.
+- log: the run's signed, append-only log of updates and membership changes.
 """
 
 from __future__ import annotations
@@ -14,15 +22,15 @@ from decentra.ids import Buffer, Digest, FragmentId, Party
 from decentra.protocol.bounds import Count, Fraction, Many, PerExpert, PerFragment
 from decentra.protocol.messages import DeltaId, LogPosition, PeerView, SwarmView, UpdateReport
 
-# Each chunk wakes several event loops, so chunks should be large. At `timing.MIN_BYTES_PER_S`, a
-# chunk of this size takes half of `IDLE_S`.
+# Large chunks reduce per-chunk overhead. At the minimum download speed, a chunk of this size still
+# arrives in about half of the inactivity timeout (`timing.IDLE_S`).
 CHUNK_BYTES = 256 << 10
 NO_FRAGMENT = FragmentId("")
 
 
 @dataclass(frozen=True, slots=True)
 class GetBlob:
-    """Requests a blob: an update, weights, a residual or a model file.
+    """Requests a blob: an update, weights, an error feedback residual or a model file.
 
     Attributes:
         digest: The digest of the whole blob.
@@ -70,7 +78,7 @@ class DeltaHeader:
 
     Attributes:
         fragment: The fragment that the delta changes.
-        delta_id: Identifies the delta among those of its trainer.
+        delta_id: The delta's ID, which is unique per trainer and fragment.
         tokens: The token count per expert. Empty if nothing was trained since the last delta.
         num_bytes: The length of the delta's packet.
         trained_fraction: The fraction of the round's local steps that were completed. Below 1 if
@@ -104,7 +112,7 @@ class PutUpdates:
 
 @dataclass(frozen=True, slots=True)
 class PutLog:
-    """Uploads signed log entries to a service that is missing some. `sizes` has their lengths."""
+    """Uploads signed log entries that the host is missing. `sizes` has their lengths."""
 
     TAG: ClassVar[str] = "put-log"
 
@@ -124,5 +132,5 @@ class LocalPeer(Protocol):
     async def answer(
         self, caller: Party, request: PeerRequest, read: ReadPacket, send: SendChunk
     ) -> None:
-        """Handles a request from an admitted party, or raises a `DecentraError`."""
+        """Handles a request from an authenticated caller, or raises a `DecentraError`."""
         ...

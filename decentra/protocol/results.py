@@ -1,10 +1,13 @@
-"""Selects the rounds of a synchronous run to validate, and the round that is its final result.
+"""Schedules validation in a synchronous run, and selects the best round as the final model.
 
-Each participant evaluates the weights of the same rounds on its own held-out rows, and the log
-records these validation losses as `log.Score` entries. The losses are not verified. A dishonest
-peer can decide a split vote, or force the selection of the last round.
+After certain rounds, every trainer evaluates the global model on its own held-out data. The run log
+records these validation losses as `log.Score` entries. The final model is the last round, unless an
+earlier round is clearly better for most trainers.
 
-No I/O, clock or randomness.
+A *budget* is the run's configured number of rounds. Resuming a finished run starts another budget.
+
+The losses are self-reported. A dishonest trainer can break a tie between the others, or force the
+selection of the last round. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ MIN_VALIDATIONS = 3
 MAX_VALIDATIONS = 10
 CLEAR_DIFFERENCE = 0.03  # as a fraction of a peer's initial loss; less than this may be noise
 MIN_GAIN = 0.01  # in the same unit; smaller changes in a peer's loss are ignored
-MIN_KEPT_GAIN = 3 / 4
+MIN_KEPT_GAIN = 3 / 4  # the fraction of each peer's improvement that a selected model must retain
 ROUNDING = 0.005  # relative tolerance between two measurements of a loss, even in 16-bit precision
 
 Losses = Mapping[int, float]  # one peer's held-out losses, by round
@@ -41,7 +44,7 @@ def num_validations(manifest: Manifest) -> int:
 def is_validated(manifest: Manifest, number: int) -> bool:
     """Returns whether this round is scheduled for validation.
 
-    Peers also validate the round at which a run is stopped.
+    If a run is stopped early, its last round is validated as well.
     """
     num_slices = manifest.stop.num_slices
     count = num_validations(manifest)
@@ -68,7 +71,7 @@ def new_scores(
         name: The trainer's name.
         counters: The trainer's latest report.
         is_enrolling: Whether the trainer has just connected. If its initial loss has changed, it
-            now uses different held-out rows or a different precision, so its earlier losses are
+            now uses different held-out data or a different precision, so its earlier losses are
             discarded.
     """
     if name not in state.participants or state.participants[name].data_size is None:
@@ -100,7 +103,7 @@ def owes_last_score(state: RunState, name: str) -> bool:
 
 
 def result_of(state: RunState) -> log.Result | None:
-    """Returns `choose_result` for the run's current budget, or None for an asynchronous run."""
+    """Selects the final round from the current budget. Returns None for an asynchronous run."""
     if not state.manifest.is_sync:
         return None
     losses = {}
@@ -114,8 +117,8 @@ def result_of(state: RunState) -> log.Result | None:
 def losses_in(scores: Mapping[int, log.Score]) -> Losses:
     """Returns the held-out losses in a peer's scores, by round.
 
-    A peer with an initial loss has held-out rows. If a later score has no loss, the loss was
-    therefore not finite, and it is returned as infinity.
+    A missing loss means either that the peer has no held-out data or that the loss was not finite.
+    A peer with an initial loss has held-out data, so its missing losses are returned as infinity.
     """
     if 0 not in scores or scores[0].loss is None:
         return {}
@@ -167,8 +170,8 @@ def _objection_to(losses: Mapping[str, Losses], number: int, last: int) -> str:
         return f"was not validated by {_listed(unscored)}"
     losers = [name for name in losses if _loses_gain(losses[name], number, last)]
     if not losers and _sum_of(losses, number) > _sum_of(losses, last):
-        # In classification, most of the improvement comes from learning the label format. A round
-        # can retain that part and still be worse on a peer's own classes.
+        # In classification, most of the loss reduction comes from learning the label format. An
+        # early round can thus pass the `MIN_KEPT_GAIN` test and still classify worse.
         losers = [name for name in losses if losses[name][number] > losses[name][last]]
     return f"worse for {_listed(losers)}" if losers else ""
 

@@ -1,12 +1,18 @@
-"""The roster of a synchronous run: the participants that each round waits for.
+"""The roster of a synchronous run: the trainers that each round waits for.
 
-Each participant's training steps are split into one *slice* per round. Round k takes one delta from
-each participant, trained on slice k, and closes when all participants have delivered. The
-participants are the names that the host has invited and the trainers that have declared their data
-size. Only the organiser can let a round proceed without a participant.
+Terms:
 
-The roster is derived entirely from the log. `tests/unit/protocol/test_slices_toy.py` checks these
-rules by exhaustive search. No I/O, no clock, no randomness.
+- participant: a trainer on the roster. It was invited by name, or has joined and declared its data
+  size.
+- slice: one participant's local steps for one round.
+- excused: skipped by the rounds until it reconnects. The organiser excuses a participant with
+  `decentra excuse`, or by setting the timeout `stop.patience_s`.
+- budget: the run's configured number of rounds. Resuming a finished run starts another budget.
+- fragment: a group of parameters that is synchronised as a unit.
+
+A round completes when every participant that is not excused has uploaded its deltas. The roster is
+derived entirely from the run log, and this module performs no I/O.
+`tests/unit/protocol/test_slices_toy.py` checks these rules by exhaustive search.
 """
 
 from __future__ import annotations
@@ -30,13 +36,13 @@ def is_dismissed(state: RunState, participant: log.Participant) -> bool:
 
 
 def expected(state: RunState) -> list[log.Participant]:
-    """Returns the participants that are expected to contribute to the open round."""
+    """Returns the participants that are expected to contribute to the current round."""
     unexcused = [each for each in state.participants.values() if not each.is_excused]
     return [participant for participant in unexcused if not is_dismissed(state, participant)]
 
 
 def awaited(state: RunState, delivered: Collection[PeerId]) -> list[log.Participant]:
-    """Returns the participants that the open round still waits for, given who has delivered."""
+    """Returns the participants that still have to upload their deltas for the current round."""
     if state.open_round is None:
         return []
     names = {state.members[peer].name for peer in delivered if peer in state.members}
@@ -44,7 +50,7 @@ def awaited(state: RunState, delivered: Collection[PeerId]) -> list[log.Particip
 
 
 def is_complete(state: RunState, delivered: Collection[PeerId]) -> bool:
-    """Returns whether the open round can close with the slices of these peers."""
+    """Returns whether the deltas of these peers complete the current round."""
     is_open = state.open_round is not None and state.may_merge
     return is_open and bool(expected(state)) and not awaited(state, delivered)
 
@@ -59,16 +65,17 @@ def is_whole_slice(state: RunState, peer: PeerId, fragments: Collection[Fragment
 
 
 def senders(state: RunState, fragment: FragmentId) -> set[PeerId]:
-    """Returns the members whose deltas make up a fragment's update in the open round."""
+    """Returns the members whose deltas make up a fragment's update in the current round."""
     members = filter(None, (state.member_named(each.name) for each in expected(state)))
     module = module_of_fragment(fragment)
     return {member.peer for member in members if is_trained(module, member.experts)}
 
 
 def counted_fractions(state: RunState) -> dict[str, float]:
-    """Returns, by name, the fraction of each participant's declared steps that sets its weight.
+    """Returns the fraction of each participant's declared steps that counts towards its weight.
 
-    Steps are capped at `outer.max_weight` times the steps of the median participant.
+    A participant's weight in the average depends on its self-reported step count. To stop one
+    participant from dominating, the count is capped at `outer.max_weight` times the median.
     """
     steps = {}
     for participant in state.participants.values():
@@ -79,7 +86,7 @@ def counted_fractions(state: RunState) -> dict[str, float]:
 
 
 def capped_step_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[str, float]:
-    """Returns `counted_fractions` for these declared steps, ignoring the organiser's exemptions."""
+    """Returns capped steps divided by declared steps, by name, ignoring clipping exemptions."""
     if not outer.clipping:
         return dict.fromkeys(steps, 1.0)
     max_steps = outer.max_weight * median_high(steps.values() or [0])
@@ -87,11 +94,11 @@ def capped_step_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[st
 
 
 def kept_slices(state: RunState, name: str) -> list[float | None]:
-    """Returns a participant's `ClosedRound.kept` for each closed round, oldest first.
+    """Returns the merged fraction of a participant's slice in each round, or None if missed.
 
-    A participant that trained on a sample of its rows covered only part of a full slice. Each
-    fraction is therefore scaled by the participant's data size in that round, relative to its
-    largest data size within the same budget.
+    A participant may have trained some rounds on only a subset of its data. Each fraction is
+    therefore scaled by the participant's data size in that round, relative to its largest data size
+    within the same budget.
     """
     index = list(state.participants).index(name)
     num_slices = state.manifest.stop.num_slices
@@ -119,9 +126,10 @@ def num_missed_steps(state: RunState, name: str, size: DataSize) -> int:
 
 
 def expected_rounds(state: RunState, name: str, num_rounds: int | None = None) -> range:
-    """Returns the closed rounds to which a participant was expected to contribute.
+    """Returns the completed rounds that a participant was expected to contribute to.
 
-    The range starts with the budget during which the participant joined, and ends at `num_rounds`.
+    The range starts at the first round of the budget in which the participant joined. It ends at
+    `num_rounds`, or by default at the last completed round.
     """
     index = list(state.participants).index(name)
     num_before = sum(index >= len(closed.kept) for closed in state.closed_rounds)

@@ -1,8 +1,8 @@
-"""Converts messages and log entries to canonical JSON, and back. No I/O.
+"""Converts protocol messages and run log entries to canonical JSON, and back.
 
 Unknown fields in messages are ignored, so that a long run keeps working when some of its peers
-upgrade decentra. Unknown fields in stored data are rejected, because all parties must interpret
-that data identically.
+upgrade decentra. Unknown fields in stored data, such as log entries, are rejected, because all
+peers must interpret that data identically.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""Tracks the readers and read positions of a public dataset's shards (ranges of rows).
+"""Tracks which trainer reads which shard (range of rows) of a public dataset, and how far.
 
-A reader periodically reports its position in each of its shards. The service replies whenever the
-reported shards differ from the assigned ones, so no special messages are needed to handle message
-loss or restarts. `ShardCursor` implements the reader's side, and `shard_assigner` implements the
-service's side.
+A shard's *reader* is the trainer assigned to it. Each reader periodically sends its read positions
+to the service, the coordinator on the host. If a report differs from the current assignment, the
+service replies with the full assignment (a `ShardGrant`). A lost message or a restart is therefore
+corrected by the next report.
 
-No I/O, clock or randomness.
+`ShardCursor` implements the reader's side, and `shard_assigner` implements the service's side. This
+module performs no I/O.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class ShardGrant:
 
 @dataclass(frozen=True, slots=True)
 class DealtShard:
-    """A shard assignment in the log: the shard, its reader and the number of rows read so far."""
+    """A shard assignment in the run log: the shard, its reader and the read position."""
 
     number: Count
     reader: PeerId
@@ -74,7 +75,7 @@ def unread_rows(dataset: DatasetSpec, shard: ShardPosition | DealtShard) -> rang
 
 @dataclass
 class ShardTable:
-    """The shard assignments, derived from the log.
+    """The shard assignments, derived from the run log.
 
     Attributes:
         num_dealt: The number of shards assigned so far. Shards are assigned in numerical order.

@@ -1,9 +1,12 @@
-"""Chooses the peers from which to download a blob. No I/O, no clock, no randomness.
+"""Chooses which peers to download a blob (a content-addressed file, such as an update) from.
 
-For each blob, the peers with an open port are ranked by a hash and arranged in a binary tree in
-that order. The first two peers download from the host, so the host sends two copies regardless of
-the number of peers. Every other peer tries its ancestors in the tree, starting with its parent, and
-tries the host last. A peer only waits for higher-ranked peers, which rules out deadlocks.
+For each blob, the peers that accept incoming connections are ranked by a hash and arranged in a
+binary tree, with the host at the root. The host therefore normally uploads only two copies,
+regardless of the number of peers. Each peer tries its ancestors in the tree, starting with its
+parent and ending with the host. A peer only waits for higher-ranked peers, which rules out
+deadlocks.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -30,8 +33,7 @@ def higher_ranks(
         digest: The digest of the blob.
         me: The downloading peer. If it has no open port, it is a leaf of the tree.
         reachable: The peers with an open port, excluding the host.
-        origin: The reducer that created the blob. It is ranked first, because it already has the
-            blob.
+        origin: The peer that created the blob. It is ranked first, because it already has the blob.
     """
     ranked = sorted(reachable, key=partial(rendezvous, digest))
     ranked.sort(key=lambda peer: peer != origin)
@@ -48,10 +50,10 @@ def higher_ranks(
 
 @dataclass
 class Backoff:
-    """Exponential backoff for peers that failed as download sources, reducers or neighbours.
+    """Exponential backoff for peers that failed a download, an upload or a gossip exchange.
 
-    The time for which a peer is avoided doubles with each failure. All `now` arguments are in
-    seconds on the same monotonic clock.
+    The backoff period doubles with each failure. All `now` arguments are in seconds on the same
+    monotonic clock.
     """
 
     _until: dict[PeerId, float] = field(default_factory=dict)

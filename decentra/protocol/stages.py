@@ -1,6 +1,7 @@
-"""The stages of a run, derived from its log, and their human-readable descriptions.
+"""The stages of a run, and their human-readable descriptions.
 
-A stage is a phase of training with its own budget, learning rate and dataset. No I/O.
+A stage is a phase of training with its own budget (in rounds or tokens), learning rate and dataset.
+The organiser adds one with `decentra stage`, and the run log records when it began.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from decentra.config.stages import StageSpec
 from decentra.protocol.messages import ResumePoint
 from decentra.runtime.units import format_count, pluralise
 
-STAGE_KIND = "stage"  # the purpose of the run key's signature
+STAGE_KIND = "stage"  # domain separator for the organiser's signature of a stage
 
 
 @dataclass(frozen=True)

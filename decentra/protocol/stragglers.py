@@ -1,19 +1,20 @@
-"""Decides how long a round waits for stragglers. No I/O, no clock, no randomness.
+"""Decides how long a round of an asynchronous run waits for stragglers.
 
-A reducer waits for the deltas of a fragment's trainers, and a trainer waits for the updates of its
-fragments. This module calls both the trainers and the fragments *sources*.
+The model is synchronised in fragments (groups of parameters), and the same policy applies in two
+places. The peer that aggregates a fragment waits for deltas from several trainers, and a trainer
+waits for updates to several fragments. This module calls whatever is awaited a *source*.
 
-A source's duration is the time from the end of the round that included its last delta to the
-arrival of its next delta. A source that takes more than twice as long as the faster half of the
-sources is a straggler. Rounds do not wait for a straggler until it has been on time twice in a row,
-so a source that slows down delays the others only once. Late arrivals are included in the next
-round.
+A source's *duration* is measured from the end of the last round that included it to its next
+arrival. A source that takes more than twice the median duration is a straggler. Rounds do not wait
+for a straggler until it has been on time twice in a row, so a source that slows down delays the
+others only once. Late arrivals are included in the next round.
 
-A source's first duration is an underestimate, because its work began at an unknown earlier time.
-This matters little with many sources. With two sources, however, the faster half is a single
-source. Its first duration would make the other source look slow, and two equally fast trainers
-would end up alternating in separate rounds. In that case the first duration is not used to classify
-the other source.
+A source's first duration is an underestimate, because the source started working before timing
+began. With many sources, this barely affects the median. With two, that one measurement would make
+the other source look slow, and two equally fast trainers would end up in alternating rounds. The
+first duration is therefore ignored in that case.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -30,11 +31,12 @@ Source = TypeVar("Source", bound=Hashable)
 # Processes on busy machines can be late by a fraction of a second without being stragglers.
 MARGIN_S = timing.TICK_S
 NUM_ON_TIME_TO_RECOVER = 2
-# With two sources, how long one waits for the other's first delta. Peers that are started together
-# become ready a few seconds apart.
+# With two sources, the minimum wait for the second source's first arrival. Peers that are started
+# together become ready a few seconds apart.
 FIRST_WAIT_S = timing.CALL_S
-# A source's typical duration is the maximum of this many recent durations. A late delta is followed
-# immediately by the next one, and that short duration would make all other sources look slow.
+# A source's typical duration is the maximum of this many recent durations. The latest duration
+# alone is unreliable: after a late delta, the next one often arrives immediately, which would make
+# all other sources look slow.
 NUM_DURATIONS = 4
 
 
@@ -48,13 +50,14 @@ class StragglerPolicy(Generic[Source]):
 
     Attributes:
         max_wait_s: The maximum time to wait.
-        round_began_at: The time at which the previous round closed. In the first round, the time at
-            which the first source arrived.
+        round_began_at: The end time of the previous round. In the first round, the arrival time of
+            the first source.
     """
 
     max_wait_s: float
     round_began_at: float = 0.0
-    # Each straggler's number of consecutive on-time arrivals. It is kept between a trainer's turns.
+    # Each straggler's number of consecutive on-time arrivals. It persists while a trainer is not
+    # sampled.
     _stragglers: dict[Source, int] = field(default_factory=dict)
     _started_at: dict[Source, float] = field(default_factory=dict)  # end of the source's last round
     _durations_s: dict[Source, list[float]] = field(default_factory=dict)  # newest last
@@ -115,8 +118,9 @@ class StragglerPolicy(Generic[Source]):
     def forget(self, source: Source) -> None:
         """Removes all records of a source that has left.
 
-        Durations are not removed between a trainer's turns. A trainer that has been waiting for its
-        turn responds immediately, which would make the others look slow.
+        Do not call this for a trainer that is merely not sampled for a round. Such a trainer
+        responds immediately when it is next sampled. Without its earlier durations, it would make
+        the others look slow.
         """
         self._stragglers.pop(source, None)
         self._started_at.pop(source, None)

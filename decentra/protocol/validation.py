@@ -1,8 +1,17 @@
-"""Rules that decide whether an update may be committed, shared by reducers and the service.
+"""Rules that decide whether a delta may be merged and whether an update may be committed.
 
-All functions are pure. `tests/unit/protocol/test_every_history.py` disables, one at a time, each
-rule that prevents training progress from being lost or merged twice, and finds a history that fails
-without it.
+The reducers and the service apply the same rules. All functions are pure.
+`tests/unit/protocol/test_every_history.py` shows that the rules against losing a delta or merging
+it twice are all necessary.
+
+Terms:
+
+- fragment: a group of parameters that is synchronised as a unit.
+- reducer: the peer that aggregates a fragment's deltas into an update.
+- service: the coordinator (a gRPC server) on the host. It commits an update by adding it to the
+  log.
+- log: the run's signed, append-only log of updates and membership changes.
+- term: as in Raft, the tenure of one host process.
 """
 
 from __future__ import annotations
@@ -14,7 +23,7 @@ from decentra.protocol import limits, log, roster
 from decentra.protocol.messages import DeltaId, PeerView, Role, UpdateReport
 from decentra.protocol.run_state import RunState
 
-# Sums of these stay far inside 63 bits.
+# These caps keep sums of token and byte counts well within int64.
 MAX_DELTA_TOKENS = 1 << 40
 MAX_UPDATE_BYTES = 1 << 40
 
@@ -29,8 +38,8 @@ def num_parts(fragment: FragmentId) -> int:
 def update_counts(state: RunState, peers: Mapping[PeerId, PeerView], report: UpdateReport) -> bool:
     """Returns whether an update is based on the latest weights and all its deltas may be merged.
 
-    A reducer detects an outdated update from its own copy of the state, so the service does not
-    need to notify it.
+    The service drops an outdated update without a reply. The reducer detects this from its own copy
+    of the log.
     """
     if not starts_from_newest_weights(state, report) or not state.is_trusted(report.reducer):
         return False
@@ -99,7 +108,7 @@ def delta_counts(
 
 
 def is_for_next_round(state: RunState, delta_id: DeltaId) -> bool:
-    """Returns whether a delta builds on the last closed round, regardless of process and term."""
+    """Returns whether a delta builds on the last completed round, in any process or term."""
     num_closed = len(state.closed_rounds)
     return delta_id.round == num_closed + 1 and delta_id.start == state.weights_of_round(num_closed)
 
@@ -116,7 +125,8 @@ def may_train(state: RunState, sender: PeerId, fragment: FragmentId) -> bool:
         return False
     if not state.manifest.placement.has_fixed_shares:
         return True  # experts can be reassigned, and the delta may predate the reassignment
-    # `pull --without` requires that a peer's data only affects the experts that it owns.
+    # A peer may only change its own experts, so that `decentra pull --without` can later remove its
+    # contribution by resetting them.
     return is_trained(module_of_fragment(fragment), member.experts)
 
 
@@ -132,7 +142,8 @@ def is_from_newest_process(sender: PeerView | None, delta_id: DeltaId) -> bool:
 def is_for_this_term(state: RunState, delta_id: DeltaId) -> bool:
     """Returns whether the delta was sent in the current term.
 
-    A delta from an earlier term may have been invalidated by an entry that the new term has lost.
+    A restarted host may have lost log entries, so it cannot tell whether a delta from an earlier
+    term is still valid.
     """
     return delta_id.term_id == state.term.id
 

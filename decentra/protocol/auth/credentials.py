@@ -1,12 +1,15 @@
-"""Defines signed statements, and verifies their chain of trust back to the run key.
+"""Defines the signed statements that authenticate peers, and verifies their chain of trust.
 
-    run key (may stay offline)  signs  manifest, `Certificate`, `Token`, `Command`
-    service key                 signs  `Admission` (the certificate contains the public service key)
-    peer key                    signs  `Join`, the peer's hello message, `Ownership`
+The root of trust is the run key, which belongs to the organiser and may stay offline. It signs the
+manifest (the run's immutable configuration) and certifies the key of the service (the coordinator
+on the host). The service issues each peer an `Admission`, a signed access credential.
 
-A peer's credentials consist of the service's certificate and the peer's admission. They allow any
-peer to authenticate any other peer without contacting the averaging service. This module performs
-no I/O and does not read the clock.
+    run key        signs  the manifest, `Certificate`, `Token`, `Command`
+    service key    signs  `Admission`
+    peer key       signs  `Join`, the peer's `Hello` message, `Ownership`
+
+A peer's credentials consist of the service's `Certificate` and the peer's `Admission`. Peers can
+therefore authenticate each other without contacting the service. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -45,18 +48,18 @@ LOAN_KIND = "loan"
 LOAN_PREFIX = b"lent:"  # A serialized `Credentials` message never starts with this prefix.
 
 
-# ---------------------------------------------------------------- statements
+# ---------------------------------------------------------------- Statements
 
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """A statement signed by the run key that authorises an averaging service. It does not expire.
+    """A statement signed by the run key that authorises a service key. It does not expire.
 
     Attributes:
         service_public: The public key that verifies the service's admissions and log entries.
         tls_fingerprint: The SHA-256 digest of the service's TLS certificate.
-        generation: The host generation (see `Term`). A certificate with a higher generation
-            supersedes this certificate.
+        generation: A number that increases with each failover to a new host. A certificate with a
+            higher generation supersedes this one.
     """
 
     TAG: ClassVar[str] = "certificate"
@@ -73,7 +76,7 @@ class Certificate:
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """A statement signed by the service that admits a peer to the run.
+    """A peer's access credential for the run, signed by the service.
 
     It is valid until the peer or its invite is revoked.
 
@@ -148,8 +151,8 @@ class Token:
         role: The only role that the token allows, or None to allow any role.
         id: The ID that identifies the invite in admissions and revocations.
         name: The name assigned to the joining peer. If empty, the peer chooses its own name.
-        is_trusted: See `Rights`.
-        max_experts: See `Rights`.
+        is_trusted: Whether the joining peer may aggregate other peers' deltas.
+        max_experts: The number of MoE experts that the joining peer may choose freely.
         is_replacement: Whether the joining peer replaces the existing peer called `name`. The
             existing peer is then revoked.
     """
@@ -169,7 +172,7 @@ class Token:
         return Rights(self.id, self.uses == 1, self.is_trusted, self.max_experts)
 
 
-# ---------------------------------------------------------------- signing and verifying
+# ---------------------------------------------------------------- Signing and verification
 
 
 def purpose_of(kind: str, run: RunId) -> str:
@@ -221,7 +224,7 @@ def verify_bytes(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.Signe
         statement = parse(pb.SignedStatement, data)
     except RejectedPayload as error:
         raise Refused(f"{kind}: {error.detail}") from None
-    # This check comes first, because encoding the signer in base58 takes quadratic time.
+    # Check the length first: base58-encoding an oversized key below would take quadratic time.
     if len(statement.signer) > KEY_BYTES:
         raise Refused(
             f"{kind}: expected a signer's key of {KEY_BYTES} bytes, got {len(statement.signer)}"
@@ -235,8 +238,8 @@ def verify_bytes(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.Signe
     actual = peer_id_of(statement.signer)
     expected = peer_id_of(signer) if isinstance(signer, bytes) else signer
     if expected is not None and expected != actual:
-        # Truncate the ID, because it contains the public key and unauthenticated callers must not
-        # obtain the run's public key.
+        # A full peer ID contains the public key. Truncate it, so that this error does not leak the
+        # run's public key to unauthenticated callers.
         raise Refused(f"expected a {kind} signed by {short(expected)}, it is signed by {actual}")
     content = _signed_content(statement.not_after_s, statement.body)
     if not is_signed(statement.signer, statement.purpose, content, statement.signature):
@@ -268,7 +271,7 @@ def verify_statement(
         run: The expected run ID.
         signer: The expected signer.
         now_s: The current Unix time. If given, the statement must be unexpired and must expire
-            within `limits.MAX_FRESH_S`. Use this for statements that prove the signer's liveness.
+            within `limits.MAX_FRESH_S`. Use this to limit replay of old statements.
 
     Returns:
         A tuple of the statement and the signer's peer ID.
@@ -319,7 +322,7 @@ def pack_credentials(certificate: bytes, admission: bytes) -> bytes:
 
 
 def lend_credentials(key: Keypair, run: RunId, credentials: bytes, reader: PeerId) -> bytes:
-    """Returns delegated credentials that let `reader` read from peers on behalf of `key`.
+    """Returns delegated, read-only credentials for `reader`, signed by the delegating `key`.
 
     `reader` is a temporary peer identity.
     """

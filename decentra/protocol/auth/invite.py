@@ -46,7 +46,8 @@ class Invite:
         run_id: The digest of the run's manifest.
         run_public: The run's public key, which is the root of trust.
         bootstrap: The libp2p multiaddresses of the bootstrap nodes.
-        services: The addresses of the averaging service, as `host:port` or as relay addresses.
+        services: The addresses of the coordinator on the host, as `host:port` or as relay
+            addresses.
         token: The secret token that authorises joining. Empty if anyone may join the run.
     """
 
@@ -58,7 +59,7 @@ class Invite:
 
     @property
     def relays(self) -> tuple[str, ...]:
-        """The bootstrap nodes that act as relays in the run's service addresses."""
+        """The addresses of the relays that appear in `services`."""
         return relays_in(self.services)
 
     def for_others(self) -> Invite:
@@ -138,7 +139,7 @@ def _checksum(payload: bytes) -> bytes:
 
 
 def _decode_payload(text: str) -> bytes | None:
-    """Returns the payload at the start of `text`, or None if it is incomplete or damaged."""
+    """Returns the payload at the start of `text`, or None if it is incomplete or corrupt."""
     encoded = _NOT_BASE64.sub("", text)[:MAX_INVITE_CHARS]
     padding = "A" * (-len(encoded) % 4)
     decoded = base64.urlsafe_b64decode(encoded + padding)
@@ -154,7 +155,7 @@ def _decode_payload(text: str) -> bytes | None:
     payload = content[:-_CHECKSUM_BYTES]
     checksum = content[-_CHECKSUM_BYTES:]
 
-    # The last base64 character may have unused bits, in which the checksum cannot detect a typo.
+    # The checksum does not cover the unused bits of the last base64 character, so check those too.
     is_canonical = encoded.startswith(_to_base64(content))
     if not is_canonical or checksum != _checksum(payload):
         return None

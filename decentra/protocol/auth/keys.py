@@ -1,7 +1,8 @@
-"""Ed25519 key pairs for peer identities, the run key and the service key.
+"""Ed25519 key pairs for signing and for libp2p identities.
 
-A peer's libp2p ID contains its public key. Every signature covers a *purpose* string for domain
-separation, so a signature cannot be reused for a different purpose.
+Each peer has a key pair, and its libp2p ID contains the public key. The organiser's run key and the
+key of the coordinator on the host use the same format. Every signature covers a *purpose* string
+for domain separation, so a signature cannot be reused for a different purpose.
 """
 
 from __future__ import annotations

@@ -1,16 +1,20 @@
-"""Maintains a verified replica of a run's log, and synchronises it with other replicas.
+"""Maintains a verified replica of the run log, and synchronises it with other replicas.
 
-The averaging service, each peer and each observer hold a `SignedLog`. To catch up, a replica sends
-its `position` to any other replica, which replies with `entries_after(position)`. The first replica
-passes the reply to `extend`, which applies these rules:
+The run log is a signed, hash-chained list of updates and membership changes. The service (the
+coordinator on the host) writes it, and every peer holds a replica. A snapshot is an entry that
+contains the complete run state, so it can replace all earlier entries.
+
+To catch up, a replica sends its `position` to any other replica, which replies with
+`entries_after(position)`. The first replica passes the reply to `extend`, which applies two rules:
 
 1. Entries that continue the local hash chain are appended.
 2. Otherwise, a snapshot and the entries after it are accepted if they reach a later position.
 
-Each entry is signed with the service key of its *term*, which is the period in which one host
-process writes the log. A snapshot includes the certificate for that key, signed by the run key, so
-the invite alone is sufficient to verify a snapshot. This module performs no I/O and does not read
-the clock.
+As in Raft, a *term* is the tenure of one host process. Each entry is signed with the service key of
+its term. A snapshot includes a certificate for that key, signed by the organiser's run key. The
+invite contains the public run key, so it is sufficient to verify any snapshot.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -31,8 +35,8 @@ from decentra.protocol.run_state import FragmentStates, RunState
 from decentra.protocol.stages import STAGE_KIND
 
 LOG_KIND = "log"
-# Entries before the latest snapshot are retained up to these round and size limits. No peer stores
-# older updates, so a peer that is further behind downloads the full weights instead.
+# Entries before the latest snapshot are retained up to these round and size limits. A peer that is
+# further behind downloads the full weights instead of replaying updates.
 MAX_MISSED_ROUNDS = 128
 MAX_MISSED_BYTES = 64 << 20
 MAX_BATCH_BYTES = 4 * log.MAX_ENTRY_BYTES  # Maximum total size of the entries in one message.
@@ -165,7 +169,7 @@ class SignedLog:
         return Continuation(entries, is_jump=True) if is_later else Continuation()
 
     def append(self, verified: VerifiedEntry) -> FragmentStates:
-        """Appends the next entry of a `Continuation` and returns the `RunState.apply` result."""
+        """Applies a verified entry and returns the new states of the changed parameter groups."""
         if isinstance(verified.entry, log.Snapshot):
             self._close_segment(verified.signed)
         self._tail.append(verified.signed)
@@ -173,7 +177,7 @@ class SignedLog:
         return self.state.apply(verified.position.number, verified.entry)
 
     def keep_earlier(self, newest_first: Iterable[bytes]) -> None:
-        """Restores stored entries that precede the log's only snapshot, to serve lagging peers."""
+        """Loads older entries for serving lagging peers. The log must have only one snapshot."""
         _, expected_hash = log.link_of(log.without_signature(self._tail[0]))
         num_rounds = self.state.num_rounds
         entries = []
@@ -257,7 +261,8 @@ class SignedLog:
 def sign_stage(run_key: Keypair, run: RunId, stage: StageSpec) -> log.Staged:
     """Signs a training stage with the run key and returns its log entry.
 
-    The service sets the entry's `start` later. Raises the same exceptions as `StageSpec.encode`.
+    A stage is a phase of a run with its own budget, learning rate and dataset. The service sets the
+    entry's `start` later. Raises the same exceptions as `StageSpec.encode`.
     """
     plan = stage.encode()
     return log.Staged(plan, run_key.sign(purpose_of(STAGE_KIND, run), plan))

@@ -1,1 +1,4 @@
-"""The decision logic of the averaging service. Start with `coordinator`."""
+"""The decision logic of the service, the gRPC server on the host that coordinates a run.
+
+Start with `coordinator`.
+"""

@@ -1,6 +1,11 @@
-"""Decides which peers may join a run or open a stream. No I/O, clock, randomness or keys.
+"""Access control: decides which peers may join a run and connect to its host.
 
-The server has verified all signatures before these checks run.
+A peer joins once, usually with an invite, and then remains a *member* of the run until it is
+revoked (`admit`). Each time a member connects, it opens a gRPC stream to the host and sends a
+`Hello` message (`check_hello`). New members are recorded in the run log. Observers are read-only
+clients and are not recorded.
+
+The server verifies all signatures before these checks run. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from decentra.protocol.run_state import RunState
 
 @dataclass(frozen=True, slots=True)
 class Applicant:
-    """A peer that requests admission to the run.
+    """A peer that asks to join the run.
 
     Attributes:
         peer: The peer's id.
@@ -55,8 +60,8 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
 
     Returns:
         The log entry that admits the peer. If the requested name is taken, a number is appended.
-        None for an observer, because observers are not recorded, and for an existing member without
-        a new invite.
+        None if there is nothing to record, i.e. for an observer or for an existing member without a
+            new invite.
 
     Raises:
         Refused: The peer may not join.
@@ -65,8 +70,8 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
     member = state.members.get(applicant.peer)
     is_observer = applicant.role is Role.OBSERVER
 
-    # An existing member does not need a valid invite. It remains a member until it or its own
-    # invite is revoked.
+    # An existing member does not need a valid invite. Its revocation status is checked against the
+    # invite on record instead.
     rights = applicant.rights if member is None else member.rights
     _check_not_revoked(state, applicant.peer, rights)
     if state.is_over and not is_observer:
@@ -98,7 +103,7 @@ def _use_another_invite(
 ) -> log.Admitted | None:
     """Returns the entry that records a member's use of a new invite, or None if there is none.
 
-    The use is recorded so that the invite is revoked together with the member.
+    Revoking a member also revokes its personal invites, so the log must list all of them.
     """
     if applicant.max_uses is None or member.has_used(applicant.rights.invite):
         return None
@@ -115,7 +120,7 @@ def _use_another_invite(
 
 
 def check_hello(membership: Membership, hello: Hello, now: float) -> None:
-    """Checks that a peer may open a stream with this hello.
+    """Checks that a peer may open a stream with this `Hello` message.
 
     Raises:
         Refused: The peer may not connect.
@@ -142,7 +147,7 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
 
 
 def _check_share(state: RunState, member: log.Member, hello: Hello) -> None:
-    """Raises `Refused` if a trainer would train nothing, or would exceed the limit on owners."""
+    """Raises `Refused` if a trainer would train nothing, or too many peers would own experts."""
     num_wanted = hello.num_experts if hello.experts is None else len(hello.experts)
     if num_wanted is not None and num_wanted <= 0:
         if log.has_dense_module(state.fragment_states):
@@ -184,7 +189,8 @@ def _check_invite_has_room(state: RunState, applicant: Applicant) -> None:
 def _check_is_new_person(membership: Membership, applicant: Applicant) -> None:
     """Raises `Refused` if the applicant appears to be an existing member that has lost its key.
 
-    That member would join as a second peer, while a synchronous run keeps waiting for the first.
+    With a new key, the member would join under a second identity, and a synchronous run would keep
+    waiting for the old one.
     """
     state = membership.state
     holder = state.member_named(applicant.name)

@@ -1,10 +1,11 @@
-"""Decides which trainers take part in rounds, and reports which of them the run is waiting for.
+"""Decides when training starts and which trainers each round waits for, and estimates time left.
 
-Every run waits for `stop.peers` trainers before it starts. After that, an asynchronous run (one
-with a budget of rounds or tokens) does not wait for specific trainers. In a synchronous run, each
-round waits for every participant on the `roster`.
+Every run waits for `stop.peers` trainers before it starts. After that, an asynchronous run does not
+wait for specific trainers. In a synchronous run, each round waits for a delta from every
+*participant*, a trainer on the run's roster (see `roster`). An *excused* participant is skipped
+until it reconnects.
 
-No I/O, no randomness.
+Decisions are returned as entries for the run log. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
 
 DEFAULT_PEERS = 2  # a synchronous run waits for this many if no peers were invited by name
-NUM_TIMED_GAINS = 64
+NUM_TIMED_GAINS = 64  # the number of progress samples used to estimate the remaining time
 
 
 @dataclass
@@ -37,7 +38,7 @@ class Clock:
     _round: int | None = None
     _opened_at: float | None = None  # the first round opens when the first trainer connects
     _majority_since: float = math.inf
-    # Recent progress values, each with the time at which it was reached.
+    # Recent (progress, time) samples.
     _history: deque[tuple[float, float]] = field(
         default_factory=lambda: deque(maxlen=NUM_TIMED_GAINS)
     )
@@ -47,7 +48,7 @@ class Clock:
         return self.membership.state
 
     def enrol(self, peer: PeerId, data_size: DataSize | None) -> log.Participant | None:
-        """Returns the entry with which a trainer joins or rejoins the open round, if needed."""
+        """Returns a log entry that adds a trainer to the roster or reinstates it, if needed."""
         record = self.membership.peers[peer]
         may_enrol = record.may_enrol and record.role is Role.TRAINER
         if data_size is None or self.state.open_round is None or not may_enrol:
@@ -83,7 +84,7 @@ class Clock:
         return None
 
     def observe(self, now: float) -> ClockView:
-        """Records the run's state after a batch of events, and returns the view sent to peers."""
+        """Records the run's state after a batch of events, and returns a progress summary."""
         if self._round != self.state.open_round or self._opened_at is None:
             self._round = self.state.open_round
             has_begun = self.state.num_rounds or self.membership.present_trainers()
@@ -106,7 +107,7 @@ class Clock:
         """Returns the awaited participants that are not connected."""
         return [participant.name for participant in filter(self._absence_of, self._awaited())]
 
-    # ------------------------------------------------------------ awaited participants
+    # ------------------------------------------------------------ Awaited participants
 
     def _num_missing(self) -> int:
         """Returns the number of additional, unnamed trainers that the run needs before starting."""
@@ -163,7 +164,7 @@ class Clock:
             return f"round 1 waits for its expected peers: {', '.join(parts)}{since}"
         return f"round {self.state.open_round} waits for {', '.join(parts)}{since}"
 
-    # ------------------------------------------------------------ remaining time
+    # ------------------------------------------------------------ Remaining time
 
     def _time_progress(self, now: float) -> None:
         progress = self.state.progress

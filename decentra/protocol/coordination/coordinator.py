@@ -1,18 +1,27 @@
-"""The state machine that makes the averaging service's decisions.
+"""The state machine that coordinates a run. This module performs no I/O.
 
-The service passes in a batch of events (`admit`, `handle`, `command`, `tick`), calls `commit`, and
-executes the effects that these calls return. The calls raise an exception only if a peer may not
-join or connect.
+Terms:
 
-The coordinator only dispatches events. Its components make the decisions and return the log entries
-to write:
+- service: the gRPC server on the host. It drives this state machine and performs the I/O.
+- log: the run's signed, append-only log of updates and membership changes.
+- term: as in Raft, the tenure of one host process.
+- fragment: a group of parameters that is synchronised as a unit.
+- reducer: the peer that aggregates a fragment's deltas into an update.
+- plan: the current reducer assignment and the schedule for sending deltas.
+- participant: a trainer that the rounds of a synchronous run wait for, unless it is excused.
+
+The service passes in a batch of events (`admit`, `handle`, `command`, `tick`) and then calls
+`commit`. Each call returns effects, such as "write this log entry", for the service to execute. The
+calls raise an exception only if a peer may not join or connect.
+
+`Coordinator` dispatches the events to these components:
 
 | component | responsibility |
 |---|---|
 | `RunState` | holds the state derived from the log, and makes no decisions |
-| `admission`, `Membership`, `ExpertPlacer` | admission, liveness and expert assignment |
+| `admission`, `Membership`, `ExpertPlacer` | access control, liveness and expert assignment |
 | `ShardAssigner` | assigns the shards of a public dataset to trainers |
-| `Scheduler` | assigns each fragment's reducer, and schedules the trainers' turns |
+| `Scheduler` | assigns each fragment's reducer, and samples the trainers for each round |
 | `validation` | decides which updates may be committed |
 | `Recovery` | rolls the run back if the latest weights are lost |
 | `Clock` | decides when rounds start, and which trainers take part |
@@ -21,8 +30,6 @@ to write:
 
 In an asynchronous run, a fragment's update is committed as soon as the host has stored it. In a
 synchronous run, the updates of all fragments are committed together.
-
-No I/O, clock, randomness or keys.
 """
 
 from __future__ import annotations
@@ -67,10 +74,10 @@ class RosterOrder:
     """An admin command that changes which participants the rounds wait for.
 
     Attributes:
-        invited: The names to wait for from now on, each with the id of its invite.
+        invited: The participants to add, as (name, invite ID) pairs.
         excused: The participants to stop waiting for.
-        excuses_absent: Whether to excuse all awaited participants that are not connected, instead
-            of those in `excused`.
+        excuses_absent: Whether to ignore `excused` and excuse all offline participants that block
+            the run.
     """
 
     invited: tuple[tuple[str, str], ...] = ()
@@ -93,7 +100,7 @@ Order = (
 
 
 class Coordinator:
-    """The state machine for one term, the period in which one host process writes the log.
+    """The coordination state machine for one term.
 
     Call `load` if the run already has a log, and then call `begin_term`. All `now` arguments are in
     seconds on the same monotonic clock.
@@ -133,14 +140,14 @@ class Coordinator:
         now: float,
         first_missing_round: int | None = None,
     ) -> list[Effect]:
-        """Writes the snapshot with which a term begins.
+        """Begins a term by writing a snapshot of the run state to the log.
 
         Args:
             term: The new term, which must be higher than every term that the host has seen.
-            certificate: See `log.Snapshot`.
+            certificate: The certificate for the service's key, signed by the organiser's run key.
             host: The storage peer that runs alongside the service.
             now: The current time.
-            first_missing_round: See `log.Snapshot`.
+            first_missing_round: The first completed round that the host has no updates for.
         """
         members = dict(self.state.members)
         members.pop(self.state.host, None)
@@ -160,10 +167,10 @@ class Coordinator:
         return effects
 
     def take_snapshot(self, now: float) -> list[Effect]:
-        """Writes a snapshot within the term."""
+        """Writes a snapshot of the run state to the log without starting a new term."""
         return self._write(self.state.snapshot(), now)
 
-    # ------------------------------------------------------------ events
+    # ------------------------------------------------------------ Events
 
     def admit(self, applicant: Applicant, now: float) -> list[Effect]:
         """Admits a peer to the run. Repeating the call with the same invite has no effect.
@@ -181,7 +188,7 @@ class Coordinator:
         """Handles a peer's message. Any resulting plans and commits are created in `commit`.
 
         Raises:
-            Refused: The message is a hello, and the peer may not connect.
+            Refused: The message is a `Hello`, and the peer may not connect.
         """
         if isinstance(message, Hello):
             return self._on_hello(message, now)
@@ -238,7 +245,7 @@ class Coordinator:
         return []
 
     def tick(self, now: float) -> list[Effect]:
-        """Handles all deadlines."""
+        """Handles expired timeouts and periodic tasks."""
         effects = self._write(self.ending.due_stop(), now)
         self.membership.expire(now)
         self.clipping.keep_only(self.peers)
@@ -272,8 +279,8 @@ class Coordinator:
         before = self.peers[peer]
         self.membership.on_heartbeat(peer, heartbeat)
         is_enrolling = before.may_enrol and not self.peers[peer].may_enrol
-        # Log the prompt formats now. A stored delta may be merged in a later term, in which its
-        # trainer has never connected.
+        # Log the trainers' prompt formats as soon as their deltas are stored. The host may restart
+        # before it merges the deltas, and the trainers may not reconnect to report them again.
         newly_delivered = set(self.peers[peer].delivered) - set(before.delivered)
         effects = self._write(enrolment, now) + self._declare_formats(newly_delivered, now)
         scores = results.new_scores(
@@ -299,7 +306,7 @@ class Coordinator:
         return self._write_all(self.placer.rebalance(now, abandoned), now)
 
     def _stop_waiting(self, order: log.Stopping, now: float) -> list[Effect]:
-        """Ends the wait of a stopping run: for the trainers if any are awaited, or for the host."""
+        """Handles a repeated `stop`: stops waiting for trainers, or otherwise ends the run."""
         if self.ending.awaited(now) and not self.recovery.lost_since:
             self.ending.stop_waiting()
             return []
@@ -309,7 +316,7 @@ class Coordinator:
     def _roll_back(self, order: log.Rollback, now: float) -> list[Effect]:
         """Rolls the run back, and reinstates all excused participants.
 
-        If they stayed excused, the same peers would miss the same rounds again.
+        Otherwise the repeated rounds would again be trained without their data.
         """
         rollback = self.recovery.effective(order)
         if rollback is None:
@@ -333,7 +340,7 @@ class Coordinator:
         return self._write_all(entries, now)
 
     def _absent_names(self, now: float) -> list[str]:
-        """Returns the absent participants that the open round or the run's end is waiting for."""
+        """Returns the offline participants that block the current round or the end of the run."""
         owing = [trainer.name for trainer in self.ending.awaited(now) if not trainer.is_live]
         return self.clock.absent_names() + owing
 
@@ -348,10 +355,11 @@ class Coordinator:
         for subject in subjects:
             if subject not in self.state.revoked:
                 effects += self._write(log.Revocation(subject, order.reason), now)
-        # Write a new snapshot, because peers reject snapshots that omit a known revocation.
+        # Peers reject a snapshot that omits a known revocation, so the latest snapshot is now
+        # unusable. Write a new one.
         return effects + self.take_snapshot(now)
 
-    # ------------------------------------------------------------ the log
+    # ------------------------------------------------------------ Log writing
 
     def _commit_updates(self, now: float) -> list[Effect]:
         state = self.state
@@ -377,7 +385,7 @@ class Coordinator:
         return effects
 
     def _slices_in(self, reports: Iterable[UpdateReport]) -> list[PeerId]:
-        """Returns the peers that contributed to every fragment they train in these updates."""
+        """Returns the peers whose deltas in these updates cover all fragments that they train."""
         fragments = defaultdict(set)
         for report in reports:
             for delta in report.included:
@@ -421,7 +429,7 @@ class Coordinator:
         self.views.on_entry(entry)
         return [Write(entry)]
 
-    # ------------------------------------------------------------ for readers
+    # ------------------------------------------------------------ Queries
 
     @property
     def peers(self) -> dict[PeerId, PeerRecord]:
@@ -443,5 +451,5 @@ class Coordinator:
         return describe_wait(self.recovery, self.views.clock, round_age_s)
 
     def is_stalled(self, now: float) -> bool:
-        """See `RoundTimer.is_stalled`."""
+        """Returns whether the run is blocked, or is far slower than in recent rounds."""
         return self._round_timer.is_stalled(self.recovery, self.views.clock, now)

@@ -1,6 +1,7 @@
-"""Produces status information about a run for display to users.
+"""Produces the status information that `decentra status` shows to users.
 
-No protocol decision depends on this module. No I/O, no clock, no randomness.
+This module reports what a run is waiting for, whether it has stalled, and how often each trainer's
+deltas were clipped during aggregation. No protocol decision depends on it, and it performs no I/O.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class ClippingHistory:
             del self._were_clipped[peer]
 
     def fractions(self) -> tuple[tuple[PeerId, float], ...]:
-        """Returns the peers with clipped deltas, each with the clipped fraction of its deltas."""
+        """Returns (peer, fraction of recent deltas clipped) for each peer with clipped deltas."""
         fractions = []
         for peer, recent in sorted(self._were_clipped.items()):
             if any(recent):
@@ -59,8 +60,7 @@ class RoundTimer:
     """Measures the duration of recent rounds, to detect a stalled run.
 
     Attributes:
-        round_began_at: The time at which the last round completed, or at which the service started
-            if no round has completed since.
+        round_began_at: The end time of the last round. Initially, the host's start time.
     """
 
     round_began_at: float
@@ -142,7 +142,7 @@ def _is_disk_full(membership: Membership) -> bool:
 
 
 def _advise_to_excuse(membership: Membership, clock: ClockView) -> str:
-    """Returns advice to run `excuse`, or "" if that would leave the round without peers."""
+    """Suggests `decentra excuse` to skip the awaited peers. Returns "" if none would remain."""
     # Without names, the command excuses all absent participants.
     names = () if clock.is_held_up else clock.awaited
     remaining = {trainer.name for trainer in membership.present_trainers()}

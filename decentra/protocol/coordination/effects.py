@@ -1,4 +1,8 @@
-"""The side effects that the coordinator returns and the averaging service executes."""
+"""The side effects that the coordinator's state machine can request.
+
+`Coordinator` performs no I/O. It returns these values instead, and the service (the gRPC server on
+the host) executes them.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from decentra.protocol.shards import ShardGrant
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Instructs the service to append an entry to the log before sending it to any peer."""
+    """Instructs the service to persist an entry in the run log and then send it to the peers."""
 
     entry: log.Entry
 

@@ -1,14 +1,17 @@
-"""Decides when a run stops training and when it ends. No I/O, no clock, no randomness.
+"""Decides when a run stops training and when it ends.
 
-A run ends in two steps. After `log.Stopping`, trainers stop training and send their final deltas,
-or in a synchronous run their final validation losses. After `log.Ended`, peers leave. They can
-rejoin only after `log.Resumed` or `log.Staged`.
+Shutdown has two phases, and each begins with an entry in the run log:
 
-There is no fixed timeout between the two entries. A synchronous run waits for the validation losses
-of all connected trainers. An asynchronous run waits for the faster half of its trainers, and then
-gives the others a grace period. In both modes, the organiser can end the wait with another `stop`
-command. The run also waits until the host has the final weights. A `stop` command during that wait
-ends the run immediately.
+1. After `log.Stopping`, trainers stop training. In an asynchronous run they send their final
+   deltas, and in a synchronous run their final validation losses.
+2. After `log.Ended`, peers leave. They can rejoin only if the organiser continues the run.
+
+The first phase has no fixed timeout. A synchronous run waits for all connected trainers. An
+asynchronous run waits for the faster half of its trainers, and then gives the others a grace
+period. The organiser can skip this wait by running `decentra stop` again. Finally, the run waits
+until the host has the final weights. A `stop` command during that wait ends the run immediately.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from decentra.protocol.names import MAX_LISTED_PEERS
 
 BUDGET_USED = "the run has reached the end of its budget"
 GRACE_S = timing.EXPIRY_S / 2  # grace period for an unresponsive or slow trainer
-NOTABLE_WAIT_S = 60.0
+NOTABLE_WAIT_S = 60.0  # longer waits are highlighted to the user
 
 
 def describe_over(reason: str) -> str:
@@ -40,9 +43,9 @@ class _LastWait:
     """The state of the wait between `log.Stopping` and `log.Ended`.
 
     Attributes:
-        began_at: The time at which the run began to stop, or at which this term began if later.
+        began_at: The time when the run began to stop, or when the host restarted, if that is later.
         num_trainers: The maximum number of trainers that have been present since then.
-        half_done_at: The time at which half of these trainers had nothing more to send.
+        half_done_at: The time when half of these trainers had finished sending.
         is_cut_short: Whether the organiser has ended the wait.
     """
 
@@ -57,7 +60,7 @@ class Ending:
     """Decides when to write the `log.Stopping` and `log.Ended` entries.
 
     Attributes:
-        membership: The peers.
+        membership: The run's peers and their liveness.
     """
 
     membership: Membership

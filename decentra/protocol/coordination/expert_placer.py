@@ -1,7 +1,11 @@
-"""Assigns experts to trainers, and reassigns them as trainers join and leave.
+"""Assigns the experts of an MoE model to trainers, and reassigns them as trainers join and leave.
 
-`placement` contains the algorithms that choose the experts. This module applies them to a run. No
-I/O, no clock, no randomness.
+Each trainer trains a subset of the experts, called its *share*. With fixed shares, a trainer owns
+its experts permanently. Otherwise, an expert that has lost its last trainer is *orphaned*, and
+another trainer *adopts* it.
+
+`placement` contains the selection algorithms. This module applies them to a run, and returns the
+changes as entries for the run log. It performs no I/O.
 """
 
 from __future__ import annotations
@@ -23,9 +27,8 @@ class ExpertPlacer:
     """Decides which experts each trainer has.
 
     Attributes:
-        membership: The peers.
-        orphaned_since: The experts that no connected peer trains, each with the time at which it
-            lost its last trainer.
+        membership: The run's peers and their liveness.
+        orphaned_since: Maps each orphaned expert to the time when it lost its last trainer.
     """
 
     membership: Membership
@@ -46,7 +49,7 @@ class ExpertPlacer:
 
         Args:
             now: The current time.
-            abandoned: The experts of a peer that has left permanently, which are reassigned
+            abandoned: The experts of a peer that has left permanently. They are reassigned
                 immediately. Other orphaned experts are reassigned after
                 `placement.adoption_timeout_s`, in case their trainer reconnects.
 
@@ -89,7 +92,8 @@ class ExpertPlacer:
         max_held_experts = {record.peer: record.max_held_experts for record in trainers}
         changes = placement.adopt(orphans, flexible, max_held_experts)
         if not changes:
-            # A new peer replaces another trainer only once it has weights, as it may leave earlier.
+            # A new peer may leave before it has downloaded the weights, so until then it does not
+            # count as covering its experts.
             settled = {record.peer: record.experts for record in trainers if record.has_weights}
             changes = placement.give_back(groups, manifest.experts_per_peer, flexible, settled)
         return [log.Placed(peer, experts) for peer, experts in changes.items()]
@@ -115,7 +119,8 @@ class ExpertPlacer:
         else:
             return usual
 
-        # `pull --without` resets all experts of a peer, so avoid overlap with other peers' experts.
+        # Restrict overlap with other peers' experts. `decentra pull --without PEER` resets all of
+        # that peer's experts, which would also erase the co-owners' training.
         num_owners = Counter(expert for share in shares for expert in share)
         is_usual_size = len(wanted) <= len(usual)
         overlap = sum(num_owners[expert] for expert in wanted)

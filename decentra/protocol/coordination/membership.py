@@ -1,8 +1,11 @@
-"""Tracks which members of a run are present. No I/O, no clock, no randomness.
+"""Tracks the liveness of a run's peers for the service, the coordinator on the host.
 
-A peer is *present* from its `Hello` message until it sends `Goodbye` or its lease (an inactivity
-timeout) expires. Every message renews the lease. Presence is not recorded in the log, so all peers
-send `Hello` again after the host restarts.
+A *member* is a peer that has joined the run. Membership is stored in the run log. A member is
+*present* from its `Hello` message until it sends `Goodbye` or its lease (an inactivity timeout)
+expires. Every message renews the lease. Presence is kept only in memory, so all peers send `Hello`
+again after the host restarts.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -21,24 +24,25 @@ MAX_ABSENT = 64  # the number of absent peers whose records are kept
 
 @dataclass(frozen=True, slots=True)
 class PeerRecord(PeerView):
-    """A `PeerView` with additional fields that are private to the service and are never sent.
+    """A peer's public state (`PeerView`), plus fields that only the service uses.
 
     Attributes:
         has_stream: Whether the peer has sent `Hello` and its stream is still open.
         has_left: Whether the peer has sent `Goodbye` for a reason other than a crash.
         chose_experts: Whether the peer requested specific experts or a specific number of experts.
             Such a peer is excluded from rebalancing.
-        max_held_experts: See `Hello`.
-        expected_until: For a newly admitted peer, the time until which a slot is reserved for its
-            first `Hello`.
+        max_held_experts: The maximum number of experts that fit in the peer's memory, if known.
+        expected_until: The expiry time of the slot reserved for a newly admitted peer.
         last_seen_at: The arrival time of the peer's latest message.
-        failed_peers: See `Heartbeat`.
-        stuck_weights: See `Heartbeat`.
-        progress_bytes: See `Heartbeat`.
-        delivered: See `Heartbeat`.
-        trained: See `Heartbeat`.
-        may_enrol: Whether the peer has not yet declared its data size to an open round since it
-            connected.
+        failed_peers: The peers that recently failed this peer's requests, plus the peer itself if
+            its disk is full.
+        stuck_weights: Host only. The parameter groups (fragments) that failed to download, each
+            paired with the digest of the host's outdated copy.
+        progress_bytes: The bytes downloaded so far, excluding retransmissions.
+        delivered: Host only. The trainers that have uploaded their deltas for the current round.
+        trained: The subset of `delivered` with non-empty deltas.
+        may_enrol: Whether a heartbeat can still enrol the peer in a synchronous run. Set on each
+            connection, and cleared once the peer has declared its data size.
     """
 
     has_stream: bool = False
@@ -62,13 +66,13 @@ class PeerRecord(PeerView):
 
 @dataclass
 class Membership:
-    """Tracks the members that are present or left recently. Other members add no overhead.
+    """Keeps a record for each member that is present or left recently.
 
     Attributes:
         state: The state of the run.
         peers: The records of the tracked members.
         to_announce: The peers with changes that have not yet been sent to the other peers.
-        version: A counter that increases with each change that may affect the plan.
+        version: A counter that increases whenever `Scheduler` may need to reassign work.
     """
 
     state: RunState
@@ -90,7 +94,7 @@ class Membership:
         return [trainer for trainer in trainers if trainer.has_weights and not trainer.is_idle]
 
     def expect_recent_members(self) -> None:
-        """Initialises a term's records with the host and the most recent contributors."""
+        """Creates records for the host and the most recent contributors at host startup."""
 
         def recency(member: log.Member) -> tuple[bool, int]:
             return member.peer == self.state.host, member.contributed
@@ -174,7 +178,7 @@ class Membership:
         """Returns whether the peer gets its own resource quota at the service.
 
         This is the case if the peer is connected, or is expected to connect because it was just
-        admitted or a new term has begun.
+        admitted or the host has restarted.
         """
         record = self.peers.get(peer)
         if record is None:
@@ -193,7 +197,7 @@ class Membership:
 
     def on_heartbeat(self, peer: PeerId, heartbeat: Heartbeat) -> None:
         """Records what a peer reports about itself."""
-        # Counters are sent to all peers, so truncate them to the necessary length.
+        # These counters are broadcast to all peers, so cap their size at one entry per expert.
         expert_tokens = heartbeat.counters.expert_tokens[: self.state.manifest.model.num_experts]
         counters = self._on_current_branch(heartbeat.counters)
         before = self.peers[peer]
@@ -255,13 +259,13 @@ class Membership:
             self._put(replace(record, is_live=False, counters=counters))
 
     def _on_current_branch(self, counters: Counters) -> Counters:
-        """Removes the losses of a report if they were measured before the newest rollback."""
+        """Removes reported losses that were measured before the latest rollback."""
         return counters if counters.branch == self.state.branch else counters.without_losses()
 
     def _record_of(self, peer: PeerId) -> PeerRecord:
-        """Returns a member's record, with its experts and trust taken from the log.
+        """Returns a member's record, with its experts and `is_trusted` taken from the run log.
 
-        The log is authoritative for these fields, even if the host received it from a peer.
+        The log is authoritative for these fields, even if the host recovered it from a peer.
         """
         member = self.state.members[peer]
         record = self.peers.get(peer) or PeerRecord(peer, member.name, member.role, is_live=False)
@@ -278,8 +282,9 @@ def _affects_plan(before: PeerRecord, after: PeerRecord) -> bool:
     return (
         before.has_weights != after.has_weights
         or before.failed_peers != after.failed_peers
-        # A finished peer must release its turn now. Without a dense module, there may be no further
-        # round that would end the turn.
+        # With client sampling, a finished peer must be replaced in the sample immediately. The
+        # sample otherwise changes only when a round ends, which may never happen in a run that
+        # trains only experts.
         or before.is_done != after.is_done
         or before.is_idle != after.is_idle
     )

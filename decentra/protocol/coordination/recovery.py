@@ -1,16 +1,19 @@
-"""Rolls a run back when its host cannot get the latest weights. No I/O, no clock, no randomness.
+"""Rolls a run back when its host cannot obtain the latest weights.
 
-The host stores every update that it commits. It can only be missing weights if it has adopted a
-newer log from its peers, or if its disk is damaged.
+Weights are stored per fragment, a group of parameters that is synchronised as a unit. The host
+normally has all of them. It can be missing some if its disk is corrupt, or if it has recovered a
+newer run log from its peers.
 
-In that case, the host tries to download the weights, and rolls back after
-`rounds.rollback_timeout_s`. Received bytes extend this timeout by the time that they would take at
-the minimum speed, `timing.MIN_BYTES_PER_S`. A source that sustains this speed therefore never
-causes a timeout, while a slower source eventually does.
+The host then tries to download the weights from a peer. After `rounds.rollback_timeout_s`, it rolls
+the run back to the weights that it has. Every `timing.MIN_BYTES_PER_S` bytes received extend this
+timeout by one second. A download at that minimum speed therefore never times out, while a slower
+one eventually does.
 
-Corrupt data is detected only when a download completes. Each source can therefore delay a rollback
-by about the duration of two downloads at the minimum speed. If a source is unresponsive for the
-duration of one such download, the host may roll back before it tries the next source.
+There are two limitations. Corrupt data is detected only when a download completes, so each faulty
+peer can delay the rollback by about two minimum-speed downloads. Conversely, if a peer is
+unresponsive for as long as one such download, the host may roll back before it tries the next peer.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ class Recovery:
     """Detects lost weights, and creates the rollback that recovers from the loss.
 
     Attributes:
-        membership: The peers.
-        lost_since: The fragments whose latest weights the host could not download, each with the
-            start time of its timeout. Download progress moves that time forward.
+        membership: The run's peers and their liveness.
+        lost_since: Maps each fragment that failed to download to the start time of its timeout.
+            Download progress moves that time forward.
     """
 
     membership: Membership
@@ -39,7 +42,7 @@ class Recovery:
     def effective(self, rollback: log.Rollback) -> log.Rollback | None:
         """Returns the part of a rollback that has an effect, or None if it has none.
 
-        In a synchronous run, a rollback must restore all fragments to the same closed round.
+        In a synchronous run, a rollback must restore all fragments to the same completed round.
         """
         state = self.membership.state
         if state.is_over:
@@ -71,14 +74,15 @@ class Recovery:
         # offline peer may have the weights.
         are_needed = state.is_stopping or bool(self.membership.present_trainers())
         earlier = self.lost_since if are_needed else {}
-        # Progress extends the timeout of all fragments, as the host fetches only a few at a time.
+        # The host downloads only a few fragments at a time. Progress extends all timeouts, so that
+        # queued fragments do not time out.
         self.lost_since = {each: min(now, earlier.get(each, now) + earned_s) for each in held}
 
         fallbacks = {}
         for fragment, since in self.lost_since.items():
             if held[fragment] and now >= since + state.manifest.rounds.rollback_timeout_s:
                 fallbacks[fragment] = held[fragment]
-                self.lost_since[fragment] = now  # give the host's peer time to apply the entry
+                self.lost_since[fragment] = now  # give the host time to apply the rollback
         return self._roll_back_to(fallbacks)
 
     def give_up(self) -> log.Rollback | None:
@@ -87,7 +91,7 @@ class Recovery:
         return self._roll_back_to({fragment: held[fragment] for fragment in held if held[fragment]})
 
     def _held_weights(self) -> dict[FragmentId, Digest]:
-        """Returns the weights that the host has for each lost fragment; `NO_DIGEST` if none."""
+        """Returns the digest of the host's copy of each lost fragment, or `NO_DIGEST`."""
         host = self.membership.peers.get(self.membership.state.host)
         return dict(host.stuck_weights) if host is not None and host.is_live else {}
 

@@ -1,25 +1,28 @@
 """Assigns the shards (ranges of rows) of a run's public dataset to its trainers.
 
+This code runs in the service, the coordinator on the host. A shard's *reader* is the trainer
+assigned to it, and its *position* is the number of rows read so far.
+
 1. Each shard has one reader. Only that reader can change the shard's position, and only forwards.
-2. An assignment is written to the log before it is sent to the reader. Positions are logged with
-   each assignment, when their reader leaves, and periodically. If the service restarts and loses a
-   position, the reader's next report restores it.
+2. An assignment is written to the run log before it is sent to the reader. Positions are logged
+   with each assignment, when their reader leaves, and periodically. If the service restarts and
+   loses a position, the reader's next report restores it.
 3. A reader that needs a shard gets an abandoned shard and continues from its position. If there is
    none, it gets the next new shard.
 4. A shard is abandoned if its reader is absent for `placement.adoption_timeout_s`, or has made no
-   progress for `STALLED_S`. Once all shards of a pass over the dataset have been assigned, the
-   shards of absent readers are abandoned immediately.
+   progress for `STALLED_S`. Once all shards of an epoch have been assigned, the shards of absent
+   readers are abandoned immediately.
 5. Assignments are rate-limited per reader. A reader that reports false positions therefore cannot
-   flood the log, or make the other readers quickly skip a large dataset.
+   flood the log or quickly use up a large dataset.
 
-No peer waits for the last rows of a pass. The next pass begins as soon as all shards have been
-assigned. A stage with a different dataset starts with an empty shard table, and reports about the
-previous dataset are ignored.
+The next epoch begins as soon as all shards have been assigned, so no trainer waits for the others
+to finish. If the run switches to a different dataset, assignment starts again from shard 0, and
+reports about the previous dataset are ignored.
 
-Each change is a log entry, and log entries are charged to the peer's quota. A peer that reads more
-than 500 shards for a single delta is then limited to one shard every 25 s.
+The service also limits the number of log entries that each peer can cause. A trainer that reads
+more than 500 shards for a single delta reaches this limit, and then gets one shard every 25 s.
 
-No I/O, clock or randomness.
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ class ShardAssigner:
     """Assigns shards to readers. Does nothing in a run without a public dataset.
 
     Attributes:
-        membership: The peers.
+        membership: The run's peers and their liveness.
         started_at: The start time of the service process. Readers from before that time get a grace
             period to reconnect.
     """
@@ -104,7 +107,7 @@ class ShardAssigner:
         return log.Dealt((*held, *dealt))
 
     def grant_for(self, peer: PeerId, report: ShardReport) -> ShardGrant | None:
-        """Returns a grant with the peer's shards, or None if its report is already up to date."""
+        """Returns the peer's shard assignment, or None if its report already matches it."""
         if self.state.dataset is None or report.dataset != self._dataset.id:
             return None  # the peer gets the current dataset from the log
         positions = [ShardPosition(shard.number, shard.num_read) for shard in self._shards_of(peer)]
@@ -136,7 +139,7 @@ class ShardAssigner:
                 del self._unsaved[number]
 
     def num_passes(self) -> float | None:
-        """Returns the number of passes over the dataset, e.g. 1.5 halfway through the second."""
+        """Returns the number of epochs over the dataset, e.g. 1.5 halfway through the second."""
         dataset = self.state.dataset
         if dataset is None:
             return None

@@ -1,7 +1,10 @@
-"""Chooses which trainers send deltas in a round when there are too many for all of them to send.
+"""Client sampling: chooses which trainers send deltas in a round of a large asynchronous run.
 
-The chosen group is called a *turn*. No I/O, no clock, no randomness: the pseudo-random selection is
-based on a hash of the turn number.
+The model is split into fragments (groups of parameters), and one peer aggregates the deltas for
+each fragment. With many trainers, these peers would receive too much traffic, so only a sample of
+the trainers sends in each round. That sample is called a *turn*.
+
+Sampling is deterministic, based on a hash of the turn number. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -18,14 +21,14 @@ MAX_DELTAS_PER_TURN = 1 << 14
 
 def turn_size(num_fragments: int) -> int:
     """Returns the number of trainers that may send deltas in the same turn."""
-    # With two trainers per fragment, each reducer receives at most about twice the size of a
-    # full-model delta.
+    # With F fragments and 2F senders, aggregating one fragment means receiving 2F deltas of about
+    # 1/F of the model each. That is the size of two full-model deltas, regardless of F.
     return max(MIN_TURN_SIZE, min(2 * num_fragments, MAX_DELTAS_PER_TURN // num_fragments))
 
 
 @dataclass
 class Turns:
-    """Draws the trainers of each turn, and tracks when each trainer last had a turn."""
+    """Samples the trainers for each turn, and tracks when each trainer was last sampled."""
 
     _number: int = 0
     _last_turn_of: dict[PeerId, int] = field(default_factory=dict)

@@ -1,7 +1,8 @@
-"""Builds the `SwarmView` messages that describe the run and its peers.
+"""Builds the `SwarmView` messages that the host broadcasts to its peers.
 
-A peer receives one complete view when it connects, and incremental views after that. No I/O, no
-clock, no randomness.
+A *view* describes the run's status and the state of each peer, such as its liveness, addresses and
+statistics. A peer receives one complete view when it connects. After that, it receives incremental
+views, which list only the peers that changed. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ PEERS_PER_MESSAGE = 128
 
 @dataclass
 class ViewFeed:
-    """Builds the views of the swarm.
+    """Builds complete and incremental views, and tracks what has changed since the last one.
 
     Attributes:
-        membership: The peers.
+        membership: The run's peers and their liveness.
         clock: The run's progress.
     """
 
@@ -33,7 +34,7 @@ class ViewFeed:
     _has_run_changed: bool = False
 
     def on_entry(self, entry: log.Entry) -> None:
-        """Records whether an entry changes the run's status, which the next view must report."""
+        """Marks the view as changed if a run log entry stops, ends or continues the run."""
         if isinstance(entry, log.Stopping | log.Ended | log.Resumed | log.Staged):
             self._has_run_changed = True
 
@@ -62,12 +63,12 @@ class ViewFeed:
 
 @dataclass(frozen=True)
 class RunStatus:
-    """The status of a run, as obtained by a reader such as `decentra status`.
+    """The status of a run, as obtained by a client such as `decentra status`.
 
     Attributes:
-        state: The state derived from the verified log.
+        state: The state derived from the verified run log.
         swarm: The run's peers, as last known to the queried host or peer.
-        diagnostics: Additional status information, which only a running service provides.
+        diagnostics: Additional status information, which only a running host provides.
         view_of: If the host is unreachable, the name of the peer that was queried instead.
     """
 
@@ -112,7 +113,7 @@ def merge_views(views: Sequence[SwarmView]) -> SwarmView:
 
 
 def split_view(view: SwarmView) -> Iterator[SwarmView]:
-    """Yields a view in parts, since one with very many peers is too long for a message."""
+    """Splits a view into chunks of `PEERS_PER_MESSAGE` peers, to fit the message size limit."""
     yield replace(view, peers=view.peers[:PEERS_PER_MESSAGE])
     for first in range(PEERS_PER_MESSAGE, len(view.peers), PEERS_PER_MESSAGE):
         peers = view.peers[first : first + PEERS_PER_MESSAGE]
