@@ -37,7 +37,7 @@ def upcycle_model(
     Args:
         source: A dense model, an MoE model, or an adapter for either.
         target: The output folder.
-        num_experts: The number of experts per layer in the result.
+        num_experts: The number of experts per layer in the output model.
         top_k: The number of active experts per token.
         others: Additional models of the same architecture, each of which contributes experts.
         noise: The scale of the noise added to copied experts, relative to each tensor's standard

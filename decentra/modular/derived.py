@@ -1,14 +1,13 @@
-"""Saves a model derived from other models, along with the metadata inherited from them.
+"""Saves a merged, upcycled or truncated model, along with the metadata of its source models.
 
-The *lead* is the source with the largest weight, preferring sources that have a chat template.
-Metadata is inherited as follows:
+One input model, the *lead*, supplies most of the metadata. It is the input with the largest merge
+weight, preferring inputs that have a chat template. Metadata is inherited as follows:
 
-    tokenizer, chat template,    copied from the lead
-    formats and configuration
-    stop tokens                  the union over all sources
-    licences                     all listed in the model card, and their files are copied
+- The tokenizer, chat template, prompt format and configuration are copied from the lead.
+- The stop tokens are the union over all inputs.
+- The model card lists all licences, and the licence files are copied.
 
-If the sources conflict, a warning reports which value was used.
+If the inputs conflict, a warning reports which value was used.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ class Derivation:
         command: The `decentra model` subcommand that creates the model.
         sources: The source models or adapters.
         base: The common base model of the sources, if any.
-        weights: The weight of each source. Defaults to equal weights.
+        weights: The merge weight of each source. Defaults to equal weights.
     """
 
     command: str
@@ -66,7 +65,7 @@ class Derivation:
 
     @cached_property
     def lead(self) -> Source:
-        """The parent whose settings the result inherits. The base model ranks with weight 0."""
+        """The model that supplies the metadata. The base model is a candidate with weight 0."""
         weights = [*(self.weights or [1.0] * len(self.sources)), 0.0]
 
         def precedence(number: int) -> tuple[bool, bool, float]:

@@ -1,7 +1,8 @@
 """Adds adapters to an adapter library and removes them.
 
-A library is a folder of adapters that share a base model, with the question embeddings used to
-route between them. See `inference.routing.library` for the folder layout.
+A library is a folder of adapters that share a base model. Each adapter is stored with sentence
+embeddings of example prompts. At inference time, a router uses these embeddings to select an
+adapter for each prompt. See `inference.routing.library` for the folder layout.
 """
 
 from __future__ import annotations
@@ -66,19 +67,19 @@ def add_adapters(
         folder: The library folder.
         specs: The adapters, each as `ADAPTER` or `NAME=ADAPTER`. The name defaults to the
             adapter's folder name.
-        data: The location of each adapter's example questions. If empty, every adapter must
-            already contain question embeddings.
+        data: The location of each adapter's example prompts. If empty, every adapter must already
+            contain prompt embeddings.
         base: The base model. Defaults to the library's base model or, for a new library, to the
             Hub model in the adapter configs.
         encoder_name: The sentence encoder to use for a new library.
         columns: The column mapping for `data`.
 
     Returns:
-        The `describe` report for the updated library.
+        A summary of the updated library (see `describe`).
 
     Raises:
         ConfigError: If an adapter is incompatible with the library or its name is already in use.
-        DataError: If the questions cannot be read.
+        DataError: If the prompts cannot be read.
         IntegrityError: If an adapter is corrupt.
     """
     existing = read_library(folder) if is_library(folder) else None
@@ -132,9 +133,9 @@ def forget_adapter(folder: Path, name: str) -> Report:
     return {"ok": True, "dir": str(folder), "forgotten": name, "adapters": library.names()}
 
 
-@activity.step("comparing the owners' questions")
+@activity.step("comparing the adapters' example prompts")
 def describe(router: Router) -> Report:
-    """Returns a report with the base model, encoder, adapter licences and routing confusion."""
+    """Returns a library's base model, encoder, adapter licences and routing confusion matrix."""
     library = router.library
     licences = {name: read_licence(library.folder_of(name)) for name in library.names()}
     return {

@@ -1,4 +1,9 @@
-"""Implements `decentra model merge`, which merges models or adapters and evaluates the result."""
+"""Implements `decentra model merge`, which merges models or adapters and evaluates the result.
+
+The input models are called *sources*. `merge_methods` lists the available methods. Two of them need
+data: "regmean" fits the merged layers on samples of the training data, and "soup" selects the
+sources to average by held-out loss.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +100,7 @@ def merge(
     If all inputs are adapters, the linear methods and regmean produce an adapter.
 
     Args:
-        models: The models to merge, as folders, runs or Hub names.
+        models: The models to merge, as local paths, runs or Hub IDs.
         target: The output folder.
         config: The merge method and its settings.
         base: The common base model. Defaults to the base model in the adapter configs.

@@ -1,6 +1,7 @@
 """Reports how much of each source model's improvement over the base model survives a merge.
 
-An "owner" is the party that contributed a source model and its held-out data.
+An *owner* is the party that contributed a source model and its held-out data. The base, source and
+merged models are all evaluated on each owner's data.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def report_losses(owners: Sequence[OwnerScores], *, can_route: bool) -> dict[str
             losers.append(owner.name)
     advice = ""
     if losers:
-        remedy = "Try another method, or train together in a run."
+        remedy = "Try another method, or use federated training instead."
         if can_route:
             remedy = "Routing leaves each adapter unchanged: see 'decentra library add'."
         advice = f"The merge loses much of the improvement for {', '.join(losers)}. {remedy}"

@@ -1,9 +1,9 @@
 """RegMean for LoRA adapters on a dense model (arXiv 2212.09849, equation 2).
 
-Each adapter comes with a sample of its owner's training data. Each merged layer is the
-least-squares fit to the outputs of every adapted layer on that adapter's sample. If G is the Gram
-matrix of an adapter's layer inputs, its weight update B A becomes B A G inverse(sum of all G).
-Only the A factors change, so the result is also a LoRA adapter.
+Each adapter comes with a sample of its training data. Each merged layer is fitted by least squares
+to reproduce every adapter's layer outputs on that adapter's sample. If G is the Gram matrix of an
+adapter's layer inputs, its weight update B A becomes B A G inverse(sum of all G). Only the A
+factors change, so the result is also a LoRA adapter.
 
 All samples pass through the base model in one batch, each with its own adapter applied. Layers are
 loaded from disk and merged during the forward pass, so memory use does not grow with model depth.
@@ -40,7 +40,7 @@ MAX_TOKENS = 12_288  # total over all adapters, but each adapter gets at least o
 MIN_WINDOW_TOKENS = 256
 MAX_WINDOW_TOKENS = 2048
 OFF_DIAGONAL_FACTOR = 0.95  # the paper's alpha; keeps the Gram matrix invertible with few tokens
-MIN_ENERGY = 1e-12  # input features that are always zero get the weighted mean of the updates
+MIN_ENERGY = 1e-12  # ridge term; always-zero input features fall back to a weighted mean
 
 Rows = Sequence[Sequence[int]]  # token ids
 
@@ -58,7 +58,7 @@ def regmean(
     Args:
         base: The checkpoint of the dense base model.
         adapters: The adapters to merge.
-        samples: Each adapter's tokenized rows, shuffled. Rows are used in order until the token
+        samples: Each adapter's tokenized examples, shuffled. They are used in order until the token
             budget is reached.
         weights: The positive weight of each adapter's squared error.
 
@@ -142,7 +142,7 @@ def merge_layer(
 
 
 def _pack(samples: Sequence[Rows], num_positions: int) -> tuple[Tensor, Tensor]:
-    """Packs rows into windows and returns token IDs and per-row position IDs, both [M, W, T]."""
+    """Packs examples into windows and returns token IDs and position IDs, both [M, W, T]."""
     budget = max(MIN_WINDOW_TOKENS, MAX_TOKENS // len(samples))
     longest = max(len(row) for rows in samples for row in rows)
     length = min(max(MIN_WINDOW_TOKENS, longest), MAX_WINDOW_TOKENS, num_positions, budget)

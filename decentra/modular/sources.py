@@ -1,4 +1,8 @@
-"""Opens the source models and adapters of an operation and checks that they are compatible."""
+"""Opens the input models for merging, upcycling or slicing, and checks their compatibility.
+
+A *source* is one such input: a full model or a PEFT adapter. Its *auxiliary files* are the small
+files that accompany the weights, such as the tokenizer and the licence.
+"""
 
 from __future__ import annotations
 
@@ -127,7 +131,7 @@ class Source:
 
 
 def open_base(model: str) -> Source:
-    """Opens a base model from a folder or Hub name without downloading its weights."""
+    """Opens a base model from a local path or Hub ID without downloading its weights."""
     folder, hub = resolve_model(model, with_weights=False)
     if hub is not None:
         download_extras(folder, hub, [README_FILE])

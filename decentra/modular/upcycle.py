@@ -84,8 +84,8 @@ def plan_upcycling(
         top_k: The number of active experts per token. Defaults to 2 for a dense source. For an
             MoE source, defaults to the source's top-k times the growth factor of the expert count.
         num_models: The number of source models.
-        noise: See `UpcycledReader`. Defaults to `TWIN_NOISE` if the experts of an MoE source are
-            duplicated, and to 0 otherwise.
+        noise: The relative standard deviation of the noise added to copied tensors. Defaults to
+            `TWIN_NOISE` if the experts of an MoE source are duplicated, and to 0 otherwise.
 
     Raises:
         ConfigError: If the model type cannot be upcycled or a setting is invalid.
@@ -183,7 +183,8 @@ class UpcycledReader:
 
     def _draw_router(self, name: str) -> Tensor:
         hidden_size = self.source_config.hidden_size
-        # Use the standard initialization scale, because smaller rows would keep the copies similar.
+        # Use the standard initialization scale. Smaller router weights would give the expert copies
+        # almost equal routing weights, and the copies would be slow to specialize.
         std: float = hidden_size**-0.5
         if not _normalizes_weights(self.target_config):
             std = NEAR_UNIFORM_ROUTER_STD
