@@ -1,7 +1,11 @@
-"""The sidecar: the process that connects a peer to the other participants of a run.
+"""The sidecar: the networking process that runs next to a peer's training process (the trainer).
 
 The sidecar applies the updates in the run's log to its weights and sends its trainer's weight
 changes (deltas). On trusted peers, it also merges deltas into updates, which the host validates.
+
+Terms:
+    service: The coordinator (a gRPC server) on the host, also called the averaging service.
+    log: The run's signed, append-only log of updates and membership changes.
 
 `agent.Agent` builds the components and runs their tasks:
 
@@ -16,7 +20,7 @@ changes (deltas). On trusted peers, it also merges deltas into updates, which th
 
 The event loop's thread owns all state. Blocking work runs in a worker thread, as a job that
 receives its inputs as arguments and returns results for the event loop to apply. A job may modify
-only the disk, the memory shared with the trainer, and objects to which it has exclusive access. For
-tensors, `WeightTable.lock` provides that access. The simulator checks that no job can reach the
-event loop's state.
+only the disk, the memory shared with the trainer, and objects that it owns exclusively. For
+tensors, `WeightTable.lock` provides this exclusivity. The simulator checks that no job can reach
+the event loop's state.
 """

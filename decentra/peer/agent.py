@@ -1,10 +1,17 @@
-"""The main object of a peer, which builds its components and runs their tasks.
+"""The main object of a peer's sidecar, which builds its components and runs their tasks.
 
-It also dispatches the messages from the averaging service, which coordinates the run.
+The agent also dispatches the service's messages. These messages describe state and are not
+commands. The service sends its state after each change and each reconnect, and every task
+reconciles its local state with it. Lost messages and interrupted work therefore need no special
+recovery.
 
-These messages describe state and are not commands. The service sends its state after each change
-and each reconnect, and every task reconciles its local state with it. Lost messages and interrupted
-work therefore need no special recovery.
+Terms:
+    sidecar: The networking process that runs next to the training process (the trainer).
+    service: The coordinator (a gRPC server) on the host.
+    log: The run's signed, append-only log of updates and membership changes.
+    term: As in Raft, the tenure of one host process.
+    fragment: A group of parameters that is synchronised as a unit.
+    storage peer: A peer that stores and serves the weights, but does not train.
 """
 
 from __future__ import annotations
@@ -70,13 +77,13 @@ class Agent:
     """A peer of a run. `run` participates until the run ends or `leave` is called.
 
     Args:
-        manifest: The run's manifest.
+        manifest: The run's immutable configuration.
         layout: The model's fragments.
         hello: The handshake message that describes this peer. The current log position is added on
             each connect.
-        ports: The network, the disk and the worker.
+        ports: Provides the network, the disk and the worker thread.
         trainer: The proxy for the training process. None for a storage peer.
-        trust: Verifies the log. The agent adds new revocations to it.
+        trust: Verifies the log's signatures. The agent adds newly revoked peers to this object.
         credentials: Returns the credentials that this peer presents to other peers.
         max_upload_bytes_per_s: The limit on the total upload bandwidth; 0 for no limit.
         is_host: Whether this is the host's storage peer, which runs alongside the service.
@@ -193,7 +200,7 @@ class Agent:
 
     @property
     def is_trial(self) -> bool:
-        """Whether the trainer is doing a trial, whose steps are never merged into the run."""
+        """Whether this is a local test before the first round. Its steps are never merged."""
         return self.sender is not None and self.sender.activity == "trial"
 
     @property
@@ -213,7 +220,7 @@ class Agent:
 
         await self._stream_server.serve(check_once_informed, caller, stream)
 
-    # ------------------------------------------------------------ lifecycle
+    # ------------------------------------------------------------ Lifecycle
 
     async def run(self) -> str:
         """Participates until the run is over or `leave` is called, and returns the reason.
@@ -268,7 +275,7 @@ class Agent:
 
         Args:
             reason: The reason that is shown to the user and to the other peers.
-            is_crash: Whether the trainer crashed and may be restarted. See `Goodbye`.
+            is_crash: Whether the trainer crashed and may be restarted.
         """
         if self.leave_reason:
             return
@@ -326,7 +333,7 @@ class Agent:
 
         swarm = self.view.swarm
         is_end_near = swarm.is_stopping or self.view.state.progress == 1
-        # The run ends only after the host has caught up.
+        # The run cannot end until the host has applied all updates, so report its progress now.
         is_awaited = is_end_near and self.view.is_host
         if self.replica.has_weights != had_weights or (has_progressed and is_awaited):
             self.heartbeats.send()
@@ -355,7 +362,7 @@ class Agent:
     async def _leave_when_done(self, sender: Sender) -> None:
         self.leave(await sender.wait_for_departure())
 
-    # ------------------------------------------------------------ messages of the service
+    # ------------------------------------------------------------ Messages from the service
 
     def _make_hello(self) -> Hello:
         return replace(
@@ -363,7 +370,7 @@ class Agent:
             position=self.view.signed_log.position,
             revoked=tuple(sorted(self.view.state.revoked)),
             has_weights=self.replica.has_weights,
-            # A new term may have lost the entry with this peer's fixed share.
+            # Resend this peer's assigned experts, in case a restarted host has lost the assignment.
             experts=self._share_notices.experts or self.hello.experts,
         )
 
@@ -389,7 +396,7 @@ class Agent:
         is_same_term = continuation.entries[-1].position.term == view.state.term
         can_ask_host = is_same_term and not self.session.is_host_silent and not view.is_host
         if continuation.is_jump and can_ask_host:
-            return  # skipping entries forces a full download; the host may still have them
+            return  # a gap forces a full download, so ask the host for the missing entries
         terms = (view.state.term, view.later_term)
         if not view.lacks_revocations(continuation):
             self._follow(continuation)

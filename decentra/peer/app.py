@@ -1,4 +1,9 @@
-"""Runs a peer with real network and disk I/O, as a trainer's sidecar or as a storage peer."""
+"""Runs a peer with real network and disk I/O.
+
+The peer is either a sidecar (the networking process next to a training process, the trainer) or a
+storage peer, which stores and serves the weights without training. This module joins the run, opens
+the state directory and the network, and builds the `Agent` that implements the protocol.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +62,8 @@ if TYPE_CHECKING:
     from decentra.gossip.network import GossipNetwork
     from decentra.gossip.p2p.daemon import Stream
 
-# When a job restarts, the sidecar of its terminated rank may still be shutting down.
+# How long to wait for the lock on the state directory. When a multi-process job restarts, the
+# previous sidecar may still hold the lock while it shuts down.
 PREDECESSOR_EXIT_S = 3 * timing.CALL_S
 FOLDER_IN_USE = (
     "a peer with this name is already running on this machine; "
@@ -149,12 +155,12 @@ async def open_peer(
 
     Args:
         stack: The exit stack that closes the network, the worker and the background tasks.
-        access: The run, and this peer's admission to it.
+        access: The run's configuration, and this peer's credential and connection to the host.
         config: This peer's settings.
         root: This peer's state directory.
         events: Receives log events and messages for the user.
         trainer: The proxy for the training process. None for a storage peer.
-        host_blobs: The host's blob store, if this is the host's storage peer.
+        host_blobs: The host's content-addressed file store, if this is the host's storage peer.
 
     Raises:
         ConfigError: This is a storage peer, and p2p is unavailable on this machine.
@@ -283,7 +289,7 @@ def _hello_for(
     )
 
 
-# ---------------------------------------------------------------- background tasks
+# ---------------------------------------------------------------- Background tasks
 
 
 async def _serve_evaluations(trainer_sync: TrainerSync) -> None:
@@ -310,7 +316,7 @@ async def _save_share_size(agent: Agent, root: Path) -> None:
         await changed.wait()
 
 
-# ---------------------------------------------------------------- after the agent has left
+# ---------------------------------------------------------------- Shutdown
 
 
 def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> dict[str, Any]:

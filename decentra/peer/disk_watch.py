@@ -11,8 +11,8 @@ from decentra.peer.tasks import Signal, loop_time
 from decentra.protocol import timing
 from decentra.storage.files import Folder
 
-# The small probe file may fit although an update does not. The disk therefore counts as full until
-# no step has failed for this long.
+# Free space is tested by writing a small probe file, which may fit even if an update does not. The
+# disk therefore counts as full until no write has failed for this long.
 QUIET_S = timing.SAVE_S
 PROBE_FILE = "disk-probe"
 PROBE_BYTES = 64 << 10
@@ -24,8 +24,7 @@ class DiskWatch:
     """Detects a full disk from the errors of the peer's background tasks.
 
     Attributes:
-        is_full: Whether a step has failed for lack of space, and no free space has been found
-            since.
+        is_full: Whether a task has run out of disk space, and no free space has been found since.
     """
 
     def __init__(self, ports: Ports) -> None:
@@ -35,7 +34,7 @@ class DiskWatch:
         self._became_full = Signal()
 
     def watching(self, step: Step) -> Step:
-        """Wraps a step for `run_steps`, so that it reports a full disk and is then retried."""
+        """Wraps one iteration of a background task, to report a full disk and request a retry."""
 
         async def watched_step() -> bool:
             try:

@@ -1,4 +1,4 @@
-"""Writes the model of a finished run into a peer's state directory, once the peer has left."""
+"""Saves the final model in a peer's state directory, after the run has finished."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from decentra.runtime.logs import LogEvents
 async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> dict[str, Any]:
     """Saves the final model chosen by the host, falling back to the peer's latest weights.
 
-    Large checkpoints and updates are deleted afterwards. They are kept if pulling from the host
-    fails, because the host may not have them.
+    For a large model, the peer's checkpoints and updates are deleted afterwards. They are kept if
+    the download from the host fails, because they may be the only copy.
 
     Args:
         invite: The invite to the run.
-        manifest: The run's manifest.
+        manifest: The run's immutable configuration.
         root: The peer's state directory.
 
     Returns:

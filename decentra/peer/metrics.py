@@ -1,4 +1,7 @@
-"""Collects the run metrics that a training script reads from `Swarm.metrics`."""
+"""Collects the run metrics that a training script reads from `Swarm.metrics`.
+
+This module runs in the sidecar, the networking process next to the training process (the trainer).
+"""
 
 from __future__ import annotations
 

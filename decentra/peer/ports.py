@@ -1,4 +1,8 @@
-"""A peer's interfaces to network and disk. The simulator passes in-memory implementations."""
+"""Defines a peer's interfaces to the network, the disk and the worker thread.
+
+The simulator replaces them with in-memory implementations. The averaging service is the coordinator
+(a gRPC server) on the host.
+"""
 
 from __future__ import annotations
 
@@ -67,14 +71,15 @@ class Ports:
         service: The connection to the averaging service.
         network: Opens streams to other peers. None if p2p is unavailable on this machine.
         blobs: Holds checkpoints and updates, named by their digests.
-        slices: Holds the deltas that the host of a synchronous run has received for the open round.
-            They are never served to other peers.
+        slices: Holds the deltas that the host of a synchronous run has received for the current
+            round. They are never served to other peers.
         disk: Holds the small files of the peer's state.
-        rescued: Holds copies of weights that the host lost when it was restored from a backup.
+        rescued: Holds backups of this peer's weights, made when the host has lost recent rounds.
         compute: Runs blocking jobs in the worker thread.
         events: Receives log events and messages for the user.
         cpu_s: Returns the CPU time of the event loop's thread, which is used to rate-limit callers.
-        num_threads: The number of fragments that a `compute` job may process in parallel.
+        num_threads: The number of parameter groups (fragments) that a `compute` job may process in
+            parallel.
     """
 
     service: AveragingService

@@ -1,4 +1,7 @@
-"""Reports the progress of a peer's long operations to the user. It is used for display only."""
+"""Reports the progress of a peer's long operations to the user, for display only.
+
+Progress is usually counted in fragments, the groups of parameters that are synchronised as a unit.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""Handles incoming requests, which arrive over libp2p and, at the host, also over gRPC."""
+"""Handles incoming requests, which arrive over libp2p and, at the host, also over gRPC.
+
+Callers can download blobs, the log and the list of peers. Trainers upload deltas to reducers, and
+reducers upload updates to the host.
+
+Terms:
+    fragment: A group of parameters that is synchronised as a unit.
+    reducer: The peer that aggregates a fragment's deltas into an update.
+    packet: A serialised, compressed delta or update.
+    blob: A content-addressed file, such as an update or a fragment's weights.
+    log: The run's signed, append-only log of updates and membership changes.
+"""
 
 from __future__ import annotations
 
@@ -37,10 +48,12 @@ from decentra.protocol.requests import (
 from decentra.runtime.transport.turn_queue import Turn, TurnQueue
 from decentra.storage.fragment_files import RoundIndex
 
-# Concurrent downloads allowed in addition to one per quota holder. A new libp2p stream needs about
-# ten round trips to reach full bandwidth, so a peer's streams should ramp up in parallel.
+# Each caller normally gets one download at a time. This many extra slots are shared by all callers.
+# A new libp2p stream needs about ten round trips to reach full bandwidth, and parallel streams hide
+# this delay.
 NUM_SPARE_DOWNLOADS = 7
-# Limits the duration of a gossip request; the host sends log entries without a limit.
+# If a caller has missed more log data than this, it receives only the tail of the log. This keeps
+# gossip requests short. The host's own log stream has no such limit.
 MAX_GOSSIPED_BYTES = 4 << 20
 
 
@@ -48,15 +61,15 @@ MAX_GOSSIPED_BYTES = 4 << 20
 class RequestHandler:
     """Implements `LocalPeer`: serves blobs and the log, and receives deltas and updates.
 
-    Callers take turns through queues. A large payload is held in memory only during its caller's
-    turn.
+    Requests wait in fair queues. A large payload is held in memory only while its request is being
+    served.
 
     Attributes:
         view: Provides the log and the permissions of each peer.
         replica: Provides the blobs.
-        inboxes: Store the received deltas.
+        inboxes: The buffers for received deltas.
         checker: Validates the received updates, if this peer is the host.
-        neighbours: Is notified of callers that have a newer log.
+        neighbours: Schedules a poll of any caller that has a newer log.
         traffic: Counts and limits the transfers.
         describe_self: Returns this peer's state for display in `status`.
     """
@@ -78,7 +91,7 @@ class RequestHandler:
     async def answer(
         self, caller: Party, request: PeerRequest, read: ReadPacket, send: SendChunk
     ) -> None:
-        """Handles a request from an admitted caller. Raises a `DecentraError` on failure."""
+        """Handles a request from an authenticated caller. Raises a `DecentraError` on failure."""
         match request:
             case GetBlob():
                 await self._wait_for_blob(request)
@@ -93,21 +106,21 @@ class RequestHandler:
                 await self._take_updates(caller, request, read)
 
     def stored_rounds(self) -> dict[RestorePoint, RoundIndex] | None:
-        """See `HostPeer`."""
+        """Returns the files of each restorable round, or None until this peer has weights."""
         return self.replica.earlier_rounds.stored() if self.replica.has_weights else None
 
     def checkpoints(self) -> tuple[RoundCheckpoint, ...]:
-        """See `HostPeer`."""
+        """Returns this peer's checkpoints, oldest first."""
         return self.replica.earlier_rounds.checkpoints
 
     async def restore(self, index: RoundIndex) -> None:
-        """See `HostPeer`."""
+        """Reconstructs an earlier round's weights, and stores them for other peers to download."""
         await self.replica.restore(index)
 
-    # ------------------------------------------------------------ downloads
+    # ------------------------------------------------------------ Downloads
 
     async def _wait_for_blob(self, request: GetBlob) -> None:
-        """Waits while this peer expects to receive the requested blob itself, up to a timeout."""
+        """Waits, up to a timeout, if this peer is about to receive the requested blob itself."""
         try:
             async with asyncio.timeout(timing.EXPIRY_S):
                 while request.entry and self.view.is_current and self.replica.expects(request):
@@ -116,7 +129,7 @@ class RequestHandler:
             raise Refused(f"{short(self.view.me)} does not have the blob yet") from None
 
     async def _send_blob(self, caller: Party, request: GetBlob, send: SendChunk) -> None:
-        """Streams a blob from a file, so a slow caller holds one chunk and blocks no others."""
+        """Streams a blob from a file, so that a slow caller keeps only one chunk in memory."""
         async with self._downloads.take(caller) as turn:
             async with self._openings.take(caller):  # opening uses the single worker thread
                 file = await self.replica.open_blob(request)
@@ -146,12 +159,12 @@ class RequestHandler:
             swarm = replace(self.view.swarm, peers=tuple(self.view.peers.values()))
             await send(serialization.to_bytes(SwarmReport(self.describe_self(), swarm)))
 
-    # ------------------------------------------------------------ uploads
+    # ------------------------------------------------------------ Uploads
 
     async def _take_deltas(self, sender: Party, request: PutDeltas, read: ReadPacket) -> None:
         """Receives deltas and passes each one to the inboxes as soon as it has arrived.
 
-        A delta that the sender is not allowed to send is skipped without being buffered.
+        Unauthorised deltas are skipped without being buffered.
         """
         if sender.is_observer:
             raise Refused("only trainers that are connected to the run may send deltas")

@@ -1,9 +1,10 @@
-"""Stores copies of a run's small files in a peer's state directory.
+"""Copies a run's small files, such as the model config, into a peer's state directory.
 
-The copies let `pull` work while the host is offline, and let a new host take over the run.
+The copies let `decentra pull` work while the host is offline, and allow failover to a new host.
 
-A trainer's machine already has these files in its model cache. Only the files that the sanitiser
-has rewritten must be downloaded again, because they no longer match their digests.
+A machine that trains already has these files in its model cache. However, the sanitiser (which
+removes unsafe content from untrusted model files) may have rewritten some of them. Those files no
+longer match their digests, and are downloaded again.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ def _read_if_intact(path: Path, digest: Digest) -> bytes | None:
 
 
 def _files_for_pull(manifest: Manifest, root: Path) -> dict[Digest, Path]:
-    """Returns the small blobs that `pull` needs, each with the path of a possible local copy."""
+    """Maps the digest of each small file that `pull` needs to a possible local copy."""
     cache = model_folder(manifest.run_id())
     files = {manifest.layout_digest: root / LAYOUT_FILE}
     for name in (*small_files_to_fetch(manifest), FROZEN_WEIGHTS_FILE):

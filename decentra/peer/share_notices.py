@@ -1,4 +1,8 @@
-"""Builds user messages about a peer's share, the fixed subset of experts it trains. No I/O."""
+"""Builds the messages that tell a user which experts their peer trains.
+
+In an MoE run, the coordinator on the host can assign each peer a fixed subset of the experts,
+called its share. Shares may overlap. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ class ShareNotices:
         self._groups = manifest.expert_groups()
         self._hello = hello
         self._all_overlap = manifest.experts_per_peer == manifest.model.num_experts
-        self.experts: tuple[int, ...] = ()  # empty until the service assigns this peer's experts
+        self.experts: tuple[int, ...] = ()  # empty until this peer is assigned its experts
         self._overlaps: dict[PeerId, set[int]] = {}
 
     def update(self, shares: Sequence[Share]) -> list[str]:
@@ -64,7 +68,7 @@ class ShareNotices:
         return notice
 
     def _has_asked_for_less(self) -> bool:
-        """Returns whether the share exceeds the request by more than rounding to whole groups."""
+        """Returns whether the peer got more experts than requested, ignoring rounding to groups."""
         hello = self._hello
         if hello.experts is not None:
             return placement.check_experts(hello.experts, self._groups) != self.experts

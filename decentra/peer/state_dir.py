@@ -1,4 +1,7 @@
-"""Manages the files that bind a peer's state directory to one run. Blocking; no network."""
+"""Manages a peer's state directory, which holds its identity and its files for one run.
+
+All functions perform blocking disk I/O, and none of them uses the network.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ from decentra.storage.replica_state import STATE_FILE
 from decentra.storage.rescued import RESCUED_DIR, RescuedCopies
 
 RUN_FILE = "run"
-MAX_LEFT_WEIGHTS_BYTES = 256 << 20  # a peer's files take up to four times this size
+# The files of a model with more trainable weights than this are deleted after the run. Checkpoints
+# and updates take up to four times the size of the weights.
+MAX_LEFT_WEIGHTS_BYTES = 256 << 20
 
 
 def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
@@ -41,9 +46,9 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
             used for another run.
 
     Raises:
-        ConfigError: The invite imitates the run that owns this directory. Any observer of a run can
-            forge an invite with the same run id, or with the same id prefix, which determines the
-            default directory.
+        ConfigError: The directory belongs to a different run with the same id or id prefix, so one
+            of the two invites is forged. The default directory is named after that prefix, so a
+            forged invite could otherwise erase the real run's files.
     """
     folder = Folder(root)
     earlier_run = folder.read(RUN_FILE)
@@ -68,9 +73,9 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
 
 
 def rescued_copies(root: Path) -> RescuedCopies:
-    """Returns the store for rescued copies of a state directory.
+    """Returns the store for the backups that a peer makes if the host has lost recent rounds.
 
-    Each copy includes all files that a new host needs to take over the run.
+    Each backup includes all files that a new host needs to take over the run.
     """
     run_files = (MANIFEST_FILE, RUN_KEY_FILE, LAYOUT_FILE, FILES_DIR)
     return RescuedCopies(root, BLOBS_DIR, (*run_files, CONTACTS_FILE, KNOWN_PEERS_FILE))

@@ -1,4 +1,8 @@
-"""Helpers that let a peer's asyncio tasks wait for changes and retry after failures."""
+"""Helpers that let a peer's asyncio tasks wait for changes and retry after failures.
+
+Most background tasks are loops that call a step function, and then sleep until a `Signal` announces
+more work. These steps are unrelated to training steps.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""A peer's view of the run: its copy of the log and the latest list of peers. No I/O."""
+"""Holds a peer's view of the run: its copy of the log and the latest list of peers.
+
+This module performs no I/O.
+
+Terms:
+    service: The coordinator (a gRPC server) on the host.
+    log: The run's signed, append-only log of updates and membership changes.
+    term: As in Raft, the tenure of one host process.
+    fragment: A group of parameters that is synchronised as a unit.
+    blob: A content-addressed file, such as an update or a fragment's weights.
+    observer: A client with read-only access to the run.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +36,17 @@ class RunView:
     Attributes:
         me: This peer's id.
         signed_log: This peer's copy of the log.
-        is_host: Whether this is the host's storage peer. It is set even before the host's term (its
-            period as the writer of the log) has begun.
-        plan: The reducer of each fragment, and the trainers whose turn it is to send deltas.
-        swarm: The latest `SwarmView` from the service, without its list of peers.
+        is_host: Whether this peer runs inside the host. This is true even before the host's term
+            has begun.
+        plan: The service's current schedule. It assigns each fragment a reducer (its aggregator),
+            and selects the trainers that send deltas under partial participation.
+        swarm: The latest run status from the service, without its list of peers.
         peers: The peers known to the service. Empty until the service first responds.
         is_current: Whether the stream to the service is open. If not, this view may be outdated.
         backoff: Tracks the peers to avoid because requests to them have failed.
-        holders: The neighbours whose log was recently at least as new as this peer's, most recently
-            contacted first.
-        later_term: The term of a newer log that this peer rejected because it omits a revocation.
+        holders: Peers that had an up-to-date log when last polled, most recent first. They serve as
+            fallback download sources.
+        later_term: The term of a newer log that this peer has rejected; see `lacks_revocations`.
         later_addresses: The service's addresses according to that rejected log.
     """
 
@@ -63,8 +75,9 @@ class RunView:
     def lacks_revocations(self, continuation: Continuation) -> bool:
         """Returns whether the new entries begin with a snapshot that omits a known revocation.
 
-        In that case, this peer keeps its own log as proof of the revocation. This method records
-        the snapshot's term and service addresses, so that the proof can be sent to that service.
+        A snapshot summarises the log so far, and must list all revoked peers. If one is missing,
+        this peer keeps its own log as proof of the revocation. This method records the snapshot's
+        term and service addresses, so that the proof can be sent to that service.
         """
         first = continuation.entries[0].entry
         if not isinstance(first, log.Snapshot) or self.state.revoked <= set(first.revoked):
@@ -85,7 +98,7 @@ class RunView:
         for peer in message.peers:
             before = self.peer(peer.peer)
             is_back = peer.is_live and (not before.is_live or before.process != peer.process)
-            # An untrusted peer could restart just to reset its backoff.
+            # Reset the backoff only for trusted peers. Others could restart just to evade it.
             if is_back and self.state.is_trusted(peer.peer):
                 self.backoff.forget(peer.peer)
         if not message.is_incremental:
@@ -103,7 +116,7 @@ class RunView:
         """Returns the online peers that have weights and train the given fragment.
 
         Args:
-            fragment: The fragment's id.
+            fragment: The fragment that the peers must train.
             among: If not empty, only these peers are considered.
         """
         module = module_of_fragment(fragment)
@@ -124,7 +137,7 @@ class RunView:
         fragments = self.state.fragment_states
         return [fragment for fragment in fragments if self.reducer_of(fragment) == self.me]
 
-    # ------------------------------------------------------------ sources of blobs
+    # ------------------------------------------------------------ Download sources
 
     def avoided_peers(self) -> set[PeerId]:
         """Returns the peers to avoid because requests to them failed recently."""

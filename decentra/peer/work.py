@@ -24,7 +24,7 @@ def keep_work(stack: AsyncExitStack, agent: Agent) -> None:
     with suppress(RejectedPayload, OSError):
         content = agent.ports.disk.read(WORK_FILE) or b""
         saved = serialization.unpack(content, serialization.classes_by_tag(Work))
-        # If only the sidecar restarted, the trainer's totals already include the saved steps.
+        # If the training process has survived the restart, its totals include the saved steps.
         agent.heartbeats.earlier_work = saved - agent.heartbeats.own_work()
     stack.callback(lambda: _save(agent, agent.heartbeats.counters().work))
     run_optional_task(stack, _save_counters(agent), agent.ports.events)

@@ -1,4 +1,8 @@
-"""Sends heartbeats to the averaging service, with this peer's progress and failed peers."""
+"""Sends periodic heartbeats to the coordinator on the host.
+
+A heartbeat shows that this peer is online. It carries the peer's training progress and statistics,
+and lists the peers that it has recently failed to reach.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +27,10 @@ from decentra.protocol.messages import Counters, Heartbeat, Hello, PeerView
 class HeartbeatSender:
     """Builds and sends this peer's heartbeats.
 
-    `trainer` and `sender` are None at storage peers, and `routes` on a simulated network.
+    `trainer` and `sender` are None if this peer does not train. `routes` is None in the simulator.
 
     Attributes:
-        earlier_work: The counters accumulated by earlier processes of this peer.
+        earlier_work: The step, token and byte counts from before this peer's last restart.
     """
 
     def __init__(

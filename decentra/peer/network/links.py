@@ -1,4 +1,9 @@
-"""A peer's transfers: over gRPC with the host, and over libp2p with other peers."""
+"""Uploads and downloads data, over gRPC with the host and over libp2p with other peers.
+
+Uploads are packets (serialised, compressed deltas or updates), and can be rate-limited. Downloads
+are blobs (content-addressed files, such as updates or weights). To offload the host, peers pass
+each blob along a distribution tree that is derived from the blob's digest.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,8 @@ from decentra.protocol.messages import NO_PEER
 from decentra.protocol.requests import CHUNK_BYTES, GetBlob, PutDeltas, PutUpdates, TakeChunk
 from decentra.protocol.sources import higher_ranks
 
-# With a bandwidth limit, small chunks keep any stream from being idle for long between turns.
+# The chunk size under a bandwidth limit. Concurrent uploads alternate chunk by chunk, so small
+# chunks prevent long stalls.
 PACED_CHUNK_BYTES = 8 << 10
 
 
@@ -74,7 +80,7 @@ class Links:
     async def upload(
         self, peer: PeerId, request: PutDeltas | PutUpdates, packets: Sequence[Buffer]
     ) -> None:
-        """Sends packets, and returns once the callee has accepted them."""
+        """Sends packets, and returns once the receiver has accepted them."""
         chunks = self.traffic.chunks(packets)
         if peer == self._view.host:
             await self._service.upload(request, chunks)
@@ -90,10 +96,10 @@ class Links:
         Args:
             request: The request that identifies the blob.
             max_bytes: The size of the blob, or an upper bound on it.
-            origin: The reducer that produced the blob, if it is an update.
+            origin: The peer that computed the blob, if the blob is an update.
 
         Raises:
-            DecentraError: See `Downloader.download`.
+            DecentraError: No source could provide the blob.
         """
         view = self._view
         higher = higher_ranks(request.digest, view.me, view.reachable_peers(), origin)

@@ -1,9 +1,12 @@
-"""Periodically polls a few neighbouring peers for newer entries of the run's log.
+"""Periodically polls a few neighbouring peers for newer entries of the run log.
 
-This lets a peer catch up while the host is offline, find a host that has moved or taken over, and
-detect a host that signs two conflicting logs. If a request shows that the caller has a newer log,
-the receiver polls the caller in return, so entries spread in both directions. Each poll (a "visit")
-has its own task and timeout, so a slow neighbour does not delay the others.
+The run log is the signed, append-only history of updates and membership changes, and normally comes
+from the host. Gossip lets a peer catch up while the host is offline, find the host after a move or
+failover, and detect a host that signs two conflicting logs.
+
+If a request shows that the caller has a newer log, the receiver polls the caller in return, so
+entries spread in both directions. Each poll (a "visit") has its own task and timeout, so a slow
+neighbour does not delay the others.
 """
 
 from __future__ import annotations
@@ -37,10 +40,11 @@ class LogGossip:
 
     Args:
         view: Provides this peer's log.
-        addresses: This peer's addresses, which are saved for use by `pull` on the same machine.
+        addresses: This peer's addresses. They are saved to disk, so that `decentra pull` on the
+            same machine can find this peer.
         neighbours: Selects the peers to poll.
         exchange: Sends the requests.
-        ports: The disk, the worker and the events.
+        ports: Provides the disk, the worker thread and the event sink.
     """
 
     def __init__(

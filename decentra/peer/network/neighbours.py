@@ -1,8 +1,11 @@
-"""Chooses the neighbours that this peer polls for newer log entries. No I/O, no clock.
+"""Chooses which peers to poll when gossiping the run log, the signed history of the run.
 
 A peer polls a few random neighbours, so its traffic does not grow with the number of peers. It
 replaces a neighbour only occasionally, because opening a stream costs as much as several polls. In
 addition, it polls each lead once. A lead is a peer that may have a newer log.
+
+Candidates come from the service (the coordinator on the host), from contacts saved on disk, and
+from the DHT. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class Neighbours:
         self._replace_at = 0.0
 
     def addresses_of(self, peer: PeerId) -> tuple[str, ...]:
-        """Returns a peer's current addresses from the service, or else all its known addresses."""
+        """Returns a peer's current addresses if the service lists them, or all known addresses."""
         named = self._view.peer(peer)
         if self._view.is_current and named.is_live:
             return named.addresses
@@ -96,7 +99,7 @@ class Neighbours:
     def take_leads(self, now: float) -> list[PeerId]:
         """Returns and clears the leads. Each peer is returned at most once per gossip interval.
 
-        Without this limit, two peers whose logs never converge would poll each other continuously.
+        Without this limit, two peers with conflicting logs would poll each other continuously.
         """
         recent = {peer: at for peer, at in self._led_at.items() if now < at + timing.GOSSIP_S}
         leads = [peer for peer in self._leads if peer not in recent and peer not in self._revoked]

@@ -1,4 +1,8 @@
-"""Tracks whether this peer's deltas and updates travel directly, by relay or through the host."""
+"""Tracks how this peer reaches the reducers: directly, through a relay or through the host.
+
+Reducers are the peers that aggregate deltas into updates. The route is reported in this peer's
+heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class RouteWatch:
     async def run(self) -> None:
         """Refreshes the list until it is cancelled."""
         while True:
-            with suppress(Unreachable):  # p2pd is being restarted
+            with suppress(Unreachable):  # the libp2p daemon is restarting
                 self._connections = await self._get_connections()
             await asyncio.sleep(timing.FLUSH_S)
 

@@ -1,4 +1,8 @@
-"""A peer's stream to the averaging service, with automatic reconnection.
+"""Maintains a peer's message stream to the service, the coordinator on the host.
+
+The stream carries the run log (the signed history of the run) and the state of the other peers. It
+is reopened automatically after a failure, or when a new term begins. As in Raft, a term is the
+tenure of one host process.
 
 Messages sent while no stream is open are dropped. The service sends its full state on each new
 stream, and the peer then resends any messages that are still needed.
@@ -43,8 +47,8 @@ class ServiceSession:
         view: The view to update with the service's messages.
         service: Opens the streams.
         events: Receives an event when the connection is established or lost.
-        was_admitted: Whether an earlier process of this peer took part in the run. If so, finding a
-            different service at the run's address is treated as a temporary failure.
+        was_admitted: Whether this peer has joined the run before. If so, it keeps retrying even if
+            a different server answers at the run's address.
 
     Attributes:
         changed: A signal that is set after each message, and when a stream opens, closes or fails
@@ -93,7 +97,7 @@ class ServiceSession:
                 await self._outbox.join()
 
     def reconnect(self) -> None:
-        """Closes the stream to force a reconnect, after gossip has revealed a newer host term."""
+        """Closes the stream to force a reconnect, after another peer reported a newer term."""
         if self._stream_deadline is not None and not self._stream_deadline.expired():
             self._stream_deadline.reschedule(0)
 

@@ -1,1 +1,1 @@
-"""Merges deltas into updates, which the host validates. Start reading at `reducer`."""
+"""Aggregates the peers' deltas into updates, which the host validates. Start at `reducer`."""

@@ -1,6 +1,12 @@
-"""Buffers deltas at a reducer of an asynchronous run, and decides when to merge them.
+"""Buffers incoming deltas in an asynchronous run, and decides when to merge them.
 
-No I/O, no clock. Times are event loop times in seconds.
+The model is split into fragments, which are groups of parameters with independent rounds. Each
+fragment has a reducer, the peer that merges the trainers' deltas into an update. The reducer merges
+once enough trainers have sent a delta, or when the straggler timeout expires. A round ends when its
+update is committed to the run log, the signed history of the run.
+
+A packet is a serialised, compressed delta. An empty packet means that the sender has not trained
+the fragment. This module performs no I/O. Callers pass in the event loop time in seconds.
 """
 
 from __future__ import annotations
@@ -23,12 +29,11 @@ SMALL_PACKET_BYTES = 1 << 18  # below this size, message overhead outweighs the 
 
 
 class DeltaInbox:
-    """The deltas of one fragment that wait for a merge.
+    """Buffers one fragment's deltas until they are merged.
 
     Attributes:
         deltas: The newest delta of each sender.
-        start: The number of the log entry that produced the fragment's weights at the start of the
-            round.
+        start: The number of the log entry that last updated the fragment.
     """
 
     def __init__(self, manifest: Manifest, start: int) -> None:
@@ -37,15 +42,15 @@ class DeltaInbox:
         self._manifest = manifest
         self._stragglers = StragglerPolicy[PeerId](manifest.rounds.straggler_timeout_s)
         self._allowed_at: dict[PeerId, float] = {}  # earliest next merge for each sender
-        # The trainers that the latest merge waited for. They are saved because the active trainers
-        # may change before the merge is committed.
+        # The trainers that the latest merge waited for. `end_round` needs this set for the
+        # straggler statistics, and trainers may have joined or left by then.
         self._awaited: Collection[PeerId] = ()
 
     def add(self, sender: PeerId, delta: ReceivedDelta, *, is_slow: bool = False) -> None:
         """Stores a delta in place of its sender's previous one.
 
-        A slow trainer may send at any point in a round, so its arrival time is excluded from the
-        straggler statistics.
+        Rounds do not wait for trainers that are classified as slow. Their deltas arrive at
+        arbitrary times, and are therefore excluded from the straggler statistics.
         """
         self.deltas[sender] = delta
         if not is_slow:
@@ -108,7 +113,7 @@ class DeltaInbox:
         trainers to compare.
 
         An attacker can forge a delta instantly, which makes honest trainers look like stragglers.
-        Without this delay, the attacker would dominate by contributing to many more rounds.
+        Without this delay, many rounds would close with only the attacker's delta.
         """
         num_arrived = len(self.deltas.keys() & set(awaited))
         is_bounded = self._manifest.outer.clipping and len(awaited) >= MIN_VOTERS
@@ -176,8 +181,9 @@ class AsyncInboxes(Inboxes):
         """Returns the time until which ready fragments are held back to be batched with others.
 
         Batching reduces the number of log entries, each of which is sent to every peer. It matters
-        most in large runs where trainers take turns. A turn ends only when the other fragments are
-        merged too, so waiting for them costs little.
+        most in large runs with partial participation, where only a cohort of trainers sends at a
+        time. The next cohort starts only after the other fragments are merged too, so waiting for
+        them costs little.
         """
         until = self._small_delta_at + timing.LINGER_S
         if not self._view.plan.current_trainers:
@@ -198,8 +204,8 @@ class AsyncInboxes(Inboxes):
         trainers = view.trainers(fragment.id)
         new_clipper = Clipper(fragment, view.state.manifest.outer.max_weight)
         clipper = self._clippers.pop(fragment.id, new_clipper)
-        # While the run is stopping, keep the history of departed peers, so that late deltas can
-        # still be clipped against it.
+        # While the run is stopping, keep the delta history of departed peers. The clipper needs it
+        # as a reference for the last deltas of the remaining peers.
         if not view.state.is_stopping:
             clipper.keep_only({*trainers, *deltas})
         return RoundDeltas(deltas, clipper, pacing.active_fraction(view.plan, deltas, trainers))

@@ -1,4 +1,8 @@
-"""The interface through which a reducer buffers deltas and selects them for merging.
+"""The interface for buffering incoming deltas and selecting them for a merge.
+
+A reducer is the peer that merges the trainers' deltas for a fragment (a group of parameters that is
+synchronised as a unit). It keeps the deltas in an inbox until their round is complete. New entries
+in the run log, the signed history of the run, can make buffered deltas obsolete.
 
 `SyncInboxes` and `AsyncInboxes` implement it. Times are event loop times in seconds.
 """
@@ -22,7 +26,14 @@ from decentra.protocol.requests import DeltaHeader
 
 @dataclass(frozen=True)
 class RoundDeltas:
-    """The deltas of one fragment's round, by sender. `Round` describes the other fields."""
+    """The deltas selected for one fragment's merge.
+
+    Attributes:
+        deltas: The deltas, by sender.
+        bounds: The context for clipping the deltas.
+        active_fraction: The fraction of trainers scheduled for this round, which is below 1 with
+            partial participation.
+    """
 
     deltas: Mapping[PeerId, ReceivedDelta]
     bounds: SliceRound | Clipper
@@ -57,12 +68,12 @@ class Inboxes(ABC):
         """Returns the deltas for a merge. There may be none if the run has changed since `due`.
 
         Raises:
-            IntegrityError: A stored delta is damaged.
+            IntegrityError: A stored delta is corrupt.
         """
 
     @abstractmethod
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
-        """Recovers the state that `select` passed to a job, and drops the corrupt deltas."""
+        """Restores the clipping state after a merge, and drops the deltas of `damaged` senders."""
 
     @abstractmethod
     def follow(self, now: float) -> None:
@@ -73,11 +84,11 @@ class Inboxes(ABC):
         """Drops the in-memory deltas and state of a peer that has left or was revoked."""
 
     def delivered(self) -> tuple[PeerId, ...]:
-        """Returns the trainers whose slices of the open round are stored."""
+        """Returns the trainers that have uploaded all deltas for the current synchronous round."""
         return ()
 
     def trained(self) -> tuple[PeerId, ...]:
-        """Returns the trainers in `delivered` whose slices are not empty."""
+        """Returns the trainers in `delivered` whose deltas are not empty."""
         return ()
 
     def _counts(self, sender: PeerId, header: DeltaHeader) -> bool:

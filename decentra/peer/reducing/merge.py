@@ -1,4 +1,12 @@
-"""The worker job that decodes a round's deltas, merges them into an update and stores it."""
+"""Decodes a round's deltas, merges them into an update and stores it, in a worker thread.
+
+Terms:
+    fragment: A group of parameters that is synchronised as a unit.
+    reducer: The peer that aggregates a fragment's deltas into an update.
+    packet: A serialised, compressed delta or update.
+    residual: The compression error of an update, which is added to the next update.
+    blob: A content-addressed file. Updates, residuals and optimizer states are stored as blobs.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +51,9 @@ class MergeJob:
     """The inputs of one merge.
 
     Attributes:
-        round: The fragment's round. If it contains a `Clipper`, the job has exclusive access to the
-            clipper and modifies it.
-        start: See `UpdateReport`.
+        round: The inputs of the outer step, apart from the deltas. If it contains a `Clipper`, the
+            job has exclusive access to the clipper and modifies it.
+        start: The number of the run log entry that last updated the fragment.
         reducer: This peer's id.
         deltas: The deltas to merge, by sender.
     """
@@ -62,7 +70,7 @@ class MergeResult:
 
     Attributes:
         damaged: The senders whose deltas could not be decoded.
-        report: Describes the new update, if there is one.
+        report: The new update's metadata, or None if there was no valid delta.
         packet: The encoded update.
         optimizer_state: The digest of the outer optimizer's state after the update, if the
             optimizer has state.

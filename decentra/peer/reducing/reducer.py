@@ -2,6 +2,13 @@
 
 `Inboxes` buffers the deltas, `merge` computes the updates, and the host validates each update
 before it is committed to the log.
+
+Terms:
+    fragment: A group of parameters that is synchronised as a unit.
+    reducer: The peer that aggregates a fragment's deltas into an update.
+    log: The run's signed, append-only log of updates and membership changes.
+    residual: The compression error of an update, which is added to the next (error feedback).
+    blob: A content-addressed file. A pinned blob is exempt from garbage collection.
 """
 
 from __future__ import annotations
@@ -39,7 +46,7 @@ BATCHES_PER_THREAD = 3  # with fewer, threads would often sit idle at the end of
 
 @dataclass(frozen=True)
 class _Proposal:
-    """An update that the host has accepted, with the id of the host process that accepted it."""
+    """An update that awaits its commit, and the id of the host process that accepted it."""
 
     report: UpdateReport
     host_process: str
@@ -90,17 +97,17 @@ class Reducer:
             return await self._merge_next_batch()
 
     async def sweep(self) -> None:
-        """Deletes unreferenced blobs, such as updates that were never committed.
+        """Garbage-collects unreferenced blobs, such as updates that were never committed.
 
-        This method belongs to the reducer because it must not overlap with a merge, whose output
-        files are unreferenced until the merge finishes.
+        This method waits for any running merge. A merge's output files are unreferenced until it
+        finishes, and would otherwise be deleted.
 
         Raises:
             OSError: A file cannot be deleted.
         """
         async with self._is_working, self._replica.weights.lock:
             if not (self._view.is_current and self._view.peers):
-                return  # entries not yet received may refer to more blobs
+                return  # the local log may be outdated, and newer entries may need these blobs
             await self._pin_states()
             await self._pin_residuals()
             reports = self._checker.open_reports()
@@ -143,7 +150,7 @@ class Reducer:
         """The outer optimizer. It is loaded lazily, so only reducers need to have it installed."""
         return outer_optimizer_of(self._view.state.manifest)
 
-    # ------------------------------------------------------------ scheduling
+    # ------------------------------------------------------------ Scheduling
 
     def _unmerged_fragments(self) -> list[FragmentId]:
         """Returns the fragments that need an update from this peer."""
@@ -177,7 +184,7 @@ class Reducer:
             batch.append(fragment)
         return batch
 
-    # ------------------------------------------------------------ state from earlier rounds
+    # ------------------------------------------------------------ State from earlier rounds
 
     async def _optimizer_state_of(self, state: FragmentState) -> Tensor | None:
         num_vectors = self._optimizer.num_state_vectors
@@ -232,7 +239,7 @@ class Reducer:
             self._pinned_residuals = wanted
             await self._ports.compute(_repin, self._ports.blobs, new, old)
 
-    # ------------------------------------------------------------ merging
+    # ------------------------------------------------------------ Merging
 
     async def _job_for(
         self, fragment: FragmentId, residual: bytes, state_SN: Tensor | None

@@ -1,12 +1,16 @@
-"""Stores the deltas that the host of a synchronous run receives, until their round is complete.
+"""Stores the peers' deltas on the host's disk until a synchronous round is complete.
 
-A slice is the result of one peer's local steps in a round, with one delta per fragment. It counts
-as delivered once all its deltas are on disk, and then survives restarts of the trainer and the
-host. A restarted trainer repeats the slice of the open round and replaces the stored one. While
-that trainer is connected, the round waits for the replacement, because some training loops cannot
-stop in the middle of a slice.
+In each round, a peer runs its local steps and uploads one delta per fragment (a group of parameters
+that is synchronised as a unit). This set of deltas is called a slice. A slice is delivered once all
+its deltas are on disk, and then survives restarts of the peer and the host. The host merges the
+round when all required slices are delivered.
 
-Packets are written to disk as they arrive, and are read back one fragment at a time for merging.
+A restarted peer repeats its local steps for the current round, and its new slice replaces the
+stored one. While that peer is online, the round waits for the new slice. Otherwise the round could
+end in the middle of those steps, and some training loops cannot be interrupted there.
+
+Deltas arrive as packets (serialised and compressed). To limit memory usage, packets are written to
+disk as they arrive, and are read back one fragment at a time for merging.
 """
 
 from __future__ import annotations
@@ -44,12 +48,12 @@ class SyncInboxes(Inboxes):
         super().__init__(session.view)
         self._session = session
         self._ports = ports
-        # The deltas of incomplete slices: first in memory, and then on disk.
+        # Deltas of incomplete slices. They move from `_unwritten` (memory) to `_arriving` (disk).
         self._unwritten: dict[PeerId, dict[FragmentId, ReceivedDelta]] = {}
         self._arriving: dict[PeerId, dict[FragmentId, StoredDelta]] = {}
-        # The stored slice of each participant by name, or None if it is known to have none.
+        # Complete slices by peer name. None means that the disk has no slice for that peer.
         self._stored: dict[str, StoredSlice | None] = {}
-        # The packets that were in use at the last sweep, or were written since.
+        # The packets on disk. Garbage collection runs when any of them is no longer needed.
         self._written: set[Digest] = set()
         self._has_swept = False
 
@@ -100,13 +104,13 @@ class SyncInboxes(Inboxes):
         deltas = {}
         for peer, packet in zip(stored, packets, strict=True):
             if packet is None:
-                del self._stored[names[peer]]  # `_load` reports and deletes it
-                raise IntegrityError(f"the stored slice of {names[peer]} is damaged")
+                del self._stored[names[peer]]  # the next `_load` reports and deletes the slice
+                raise IntegrityError(f"the stored deltas of {names[peer]} are corrupt")
             deltas[peer] = ReceivedDelta(stored[peer].header, packet, now)
         return RoundDeltas(deltas, bounds)
 
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
-        """Does nothing. A corrupt delta is merged as zeros, so that its round can complete."""
+        """Does nothing. A corrupt delta is merged as zeros, so that the round can complete."""
 
     def follow(self, now: float) -> None:
         for sender, deltas in self._arriving.items():
@@ -141,7 +145,8 @@ class SyncInboxes(Inboxes):
     def _is_valid(self, name: str, stored: StoredSlice) -> bool:
         """Returns whether a stored slice is complete and can still be merged.
 
-        A slice becomes invalid if its peer rejoins with a different data size or more experts.
+        A slice becomes invalid if its peer rejoins with a different dataset size, or if the peer is
+        assigned additional experts that the slice does not cover.
         """
         state = self._view.state
         participant = state.participants.get(name)
@@ -152,7 +157,7 @@ class SyncInboxes(Inboxes):
         fragments = {delta.header.fragment for delta in stored.deltas}
         return counts and roster.is_whole_slice(state, stored.peer, fragments)
 
-    # ------------------------------------------------------------ the disk
+    # ------------------------------------------------------------ Persistence
 
     async def _load(self, name: str) -> None:
         if name in self._stored:
@@ -161,7 +166,7 @@ class SyncInboxes(Inboxes):
         try:
             self._note(name, await ports.compute(read_slice, ports.disk, ports.slices, name))
         except RejectedPayload as error:
-            reason = f"the stored slice of {name} is damaged ({error}), so it has to be sent again"
+            reason = f"the stored deltas of {name} are corrupt ({error}) and must be sent again"
             self._ports.events.emit("damaged-file", file=slice_file(name), reason=reason)
             await self._delete(name)
 
@@ -169,14 +174,15 @@ class SyncInboxes(Inboxes):
         stored = self._stored[name]
         if stored is None or self._is_valid(name, stored):
             return
-        # After a crash, this peer's log may not have reached the slice's round yet.
+        # After a crash, the host's copy of the run log may be older than the slice. Keep the slice
+        # in that case, because it may be valid again once the log has caught up.
         if stored.position <= self._view.signed_log.position:
             await self._delete(name)
 
     async def _delete_unused_packets(self) -> None:
         view = self._view
-        # Until the service responds, the local log may be missing a participant whose slice is
-        # stored.
+        # Skip garbage collection until the coordinator has sent the list of peers and all their
+        # slices are loaded. Otherwise the packets of a valid slice could appear to be unused.
         if not view.peers or view.state.participants.keys() - self._stored.keys():
             return
         deltas = [delta for each in self._arriving.values() for delta in each.values()]

@@ -1,4 +1,15 @@
-"""Validates and stores updates at the host, which must happen before they can be committed."""
+"""Validates and stores proposed updates on the host, before they are committed.
+
+The host decodes each update, measures its norm, computes the digest of the resulting weights and
+writes the update to disk. It then sends an `UpdateReport` with this metadata to the service, which
+commits the update to the log.
+
+Terms:
+    fragment: A group of parameters that is synchronised as a unit.
+    reducer: The peer that aggregates a fragment's deltas into an update.
+    service: The coordinator (a gRPC server) on the host.
+    log: The run's signed, append-only log of updates and membership changes.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +31,7 @@ from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import CheckedUpdate, FragmentStore
 from decentra.storage.optimizer_states import NUM_RECENT_STATES, OptimizerStates
 
-ProposedUpdate = tuple[UpdateReport, bytes]  # with its packet
+ProposedUpdate = tuple[UpdateReport, bytes]  # the metadata and the encoded update
 
 
 @dataclass(frozen=True)
@@ -52,7 +63,7 @@ class UpdateChecker:
 
         Args:
             updates: The proposed updates, at most one per fragment.
-            states: See `MergeResult.optimizer_state`.
+            states: For each fragment, the digest of the outer optimizer's state after the update.
 
         Raises:
             RejectedPayload: An update is corrupt, is not finite, or exceeds its norm limit.
@@ -111,7 +122,7 @@ class UpdateChecker:
 
 
 def _weights_with_states(weights: WeightTable, fragment: FragmentId) -> frozenset[Digest]:
-    """Returns the weights of a fragment whose optimizer states a rollback may need."""
+    """Returns the digests of a fragment's rollback targets, which need an optimizer state."""
     files = weights[fragment].files
     needed = [digest for _, digest in files.checkpoints]
     needed += [step.weights for step in files.steps[-NUM_RECENT_STATES:]]

@@ -1,4 +1,10 @@
-"""Encodes a snapshot of the live weights as deltas, in the worker thread."""
+"""Encodes a snapshot of the trainer's weights as deltas, in the worker thread.
+
+A delta is the compressed difference between the live weights (the trainer's local model) and the
+committed weights (the global model). There is one delta per fragment, a group of parameters that is
+synchronised as a unit. The fragment's `DeltaTracker` holds the delta, which is "in flight" until it
+has been merged into an update.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +30,7 @@ from decentra.protocol.messages import DeltaId
 
 @dataclass
 class DeltaEncoder:
-    """Encodes the next delta of each fragment. `delta_id` is the id of the latest batch."""
+    """Encodes the next delta of each fragment. `delta_id` identifies the latest set of deltas."""
 
     delta_id: DeltaId
     weights: WeightTable
@@ -64,7 +70,8 @@ class DeltaEncoder:
 
         num_unchecked = trainer.totals.num_tokens - self._num_checked_tokens
         is_finite = await trainer.read(fragments, use_snapshot)
-        if num_unchecked or not is_finite:  # An empty delta does not show that steps are finite.
+        # Without new training steps, finite weights are no evidence that training has recovered.
+        if num_unchecked or not is_finite:
             self.guard.record_delta(is_finite=is_finite)
         if not is_finite:
             await self.trainer_sync.discard_non_finite(self._num_checked_tokens)
@@ -115,7 +122,7 @@ class DeltaEncoder:
 
 @dataclass(frozen=True)
 class _EncodeJob:
-    """A copy of a tracker, and the arguments of its `encode`."""
+    """A copy of a tracker, and the arguments for `DeltaTracker.encode`."""
 
     tracker: DeltaTracker
     weights_N: Tensor

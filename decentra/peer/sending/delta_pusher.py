@@ -1,8 +1,15 @@
-"""Sends this peer's deltas to the reducers, which are the peers that merge them.
+"""Uploads this peer's deltas to their reducers, and retransmits them if necessary.
 
 A delta is retained for retransmission until this peer has applied the update that includes it.
 Retransmissions contain the same bytes. As a result, no delta is lost or merged twice when a reducer
 or the service restarts.
+
+Terms:
+    fragment: A group of parameters that is synchronised as a unit.
+    reducer: The peer that aggregates a fragment's deltas into an update.
+    packet: A serialised, compressed delta or update.
+    service: The coordinator (a gRPC server) on the host.
+    term: As in Raft, the tenure of one host process.
 """
 
 from __future__ import annotations
@@ -26,8 +33,8 @@ from decentra.protocol.requests import DeltaHeader, PutDeltas
 from decentra.runtime.system import EventSink
 
 MAX_CONCURRENT_PUSHES = 8  # a slow link supports only a few concurrent uploads
-# Retransmission backoff: the timeout is this multiple of the time since the delta's first upload
-# began. A reducer that merges for an hour thus receives a few copies, not one per minute.
+# Exponential backoff: the retransmission timeout is this multiple of the time since the delta's
+# first upload began. If a merge takes an hour, the delta is resent only a few times.
 PATIENCE_FACTOR = 4
 
 
@@ -40,7 +47,7 @@ class OutgoingDelta(NamedTuple):
 
 @dataclass(frozen=True)
 class _Receipt:
-    """A record that a specific process of a reducer has received a delta."""
+    """A reducer's acknowledgement of a delta. It becomes invalid if the reducer restarts."""
 
     delta_id: DeltaId
     reducer: PeerId
@@ -54,7 +61,7 @@ class DeltaPusher:
 
     Attributes:
         changed: A signal that is set when a request finishes or a receipt expires.
-        trained_fraction: See `DeltaHeader`.
+        trained_fraction: The completed fraction of the round's local steps, sent with each delta.
     """
 
     def __init__(
@@ -75,7 +82,7 @@ class DeltaPusher:
         self._events = events
         self._busy_reducers: set[PeerId] = set()
         self._receipts: dict[FragmentId, _Receipt] = {}
-        self._untrained: dict[FragmentId, DeltaId] = {}  # not yet reported to their reducers
+        self._untrained: dict[FragmentId, DeltaId] = {}  # empty deltas that are queued for sending
 
     def announce_untrained(self, fragment: FragmentId, delta_id: DeltaId) -> None:
         """Queues an empty delta, so that the fragment's reducer does not wait for this peer."""
@@ -121,14 +128,14 @@ class DeltaPusher:
         state = self._view.state
         newest = state.newest_delta(self._view.me, fragment)
         if not validation.is_open(state, fragment, delta.delta_id, newest):
-            return None  # already in the log; this peer has yet to apply the update
+            return None  # already merged; this peer has yet to apply the update
         receipt = self._receipts.get(fragment)
         if receipt is None or not self._covers(receipt, outgoing, reducer):
             return outgoing
         if loop_time() < receipt.expires_at:
             self.changed.set_at(receipt.expires_at)
             return None
-        if state.manifest.is_sync:  # a synchronous round may stay open for days
+        if state.manifest.is_sync:  # rounds can take days, so resend only if the host awaits it
             if self._view.peer(self._view.me).name in self._view.swarm.clock.awaited:
                 return outgoing
             self._receipts[fragment] = replace(receipt, first_sent_at=loop_time())

@@ -2,6 +2,13 @@
 
 `DeltaSchedule` decides when to encode, `DeltaEncoder` encodes the deltas, and `DeltaPusher` sends
 them.
+
+Terms:
+    trainer: This peer's training process.
+    fragment: A group of parameters that is synchronised as a unit.
+    reducer: The peer that aggregates a fragment's deltas into an update.
+    batch: The deltas that are encoded together, at most one per fragment.
+    in flight: Encoded, but not yet merged into an update.
 """
 
 from __future__ import annotations
@@ -26,16 +33,17 @@ class DeltaSender(Sender):
         self.wakeup = Signal(self.wakeup, self.schedule.timer)
         self._is_done = asyncio.Event()  # the trainer has finished, or the run is stopping
         self._final_steps = 0  # the trainer's steps when `_is_done` was set
-        # Fragments without new tokens, with their weight digest and the step count at that time.
+        # Fragments that had no new training at their last encoding. They are skipped until their
+        # weight digest or the trainer's step count changes.
         self._untrained: dict[FragmentId, tuple[Digest, int]] = {}
-        # Fragments whose remaining progress a stopping run will not merge.
+        # Fragments with unmerged progress that was abandoned because the run is stopping.
         self._cut_off: set[FragmentId] = set()
         self._stepped_at = loop_time()
         self._trainer.watch_steps(self._on_trainer_steps)
 
     @property
     def has_sent_all(self) -> bool:
-        """Whether the trainer has finished, and all progress that the run accepts is merged."""
+        """Whether the trainer has finished, and all its progress is merged or abandoned."""
         trackers = self.trainer_sync.trackers
         if not self._final_steps or not trackers:
             return False
@@ -45,8 +53,8 @@ class DeltaSender(Sender):
     def tokens_per_s(self) -> float:
         """The trainer's throughput in tokens per second.
 
-        The value decays while a step is overdue, so that a hung trainer does not set the run's
-        pace.
+        The value decays while a step is overdue. The host schedules the peers according to their
+        reported throughput, so a hung trainer must not keep reporting its old value.
         """
         totals = self._trainer.totals
         step_s = loop_time() - self._stepped_at
@@ -93,13 +101,13 @@ class DeltaSender(Sender):
             await self._encode_batch()
             self.pace_trainer()
         if self.session.is_open:
-            # The weights of an unsettled fragment may come from entries that the run has lost.
+            # Skip fragments whose weights may include updates that the host has since lost.
             is_unsettled = self.replica.backlog.is_unsettled
             self.pusher.push(filterfalse(is_unsettled, self.trainer_sync.trackers), pushes)
         return False
 
     def _cut_off_unmerged(self) -> None:
-        """Abandons unmerged progress for which a stopping run accepts no more deltas."""
+        """Abandons a fragment's unmerged progress once the limit on final deltas is reached."""
         view = self._view
         for fragment, tracker in self.trainer_sync.trackers.items():
             has_left = validation.has_deltas_left(view.state.newest_delta(view.me, fragment))

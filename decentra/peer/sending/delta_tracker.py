@@ -1,8 +1,12 @@
-"""Tracks a peer's deltas, so that its local progress is merged exactly once. No I/O.
+"""Tracks a peer's deltas, so that its local progress is merged exactly once.
 
-Let W be the committed weights, which are identical at all peers, and z the live weights that this
-peer trains. Let u be the update in a log entry, and d this peer's delta (z - W, compressed). At
-most one delta per fragment is in flight. A log entry changes W and z as follows:
+The model is split into fragments, which are groups of parameters that are synchronised as a unit.
+Each fragment has at most one delta in flight (encoded but not yet merged). Updates are published in
+the run log, the signed history of the run. This module performs no I/O.
+
+Let W be the committed (global) weights, which are identical at all peers, and z the live (local)
+weights that this peer trains. Let u be the update in a log entry, and d this peer's delta (z - W,
+compressed). A log entry changes W and z as follows:
 
 | the update | W | z |
 |---|---|---|
@@ -12,8 +16,8 @@ most one delta per fragment is in flight. A log entry changes W and z as follows
 
 `log.fate` distinguishes these cases using only the state after an entry, so a peer that skips
 entries reaches the same result. A delta keeps its sequence number and its bytes, even after a
-rollback that preserves local progress. A restarted or new host may start from a log in which the
-delta was already merged, and the peer must be able to recognise it there.
+rollback that preserves local progress. After a restart or failover, the host may resume from a log
+that already includes the delta. The unchanged sequence number lets the peer detect this.
 
 The compression error of a delta stays in z, so it becomes part of the next delta. This is error
 feedback (arXiv 1901.09847) without a separate buffer.
@@ -27,9 +31,10 @@ weights drift apart. Pretraining runs therefore decay the error, as SparseLoCo d
 | the delta is encoded | W + b (z - W) |
 | an update includes it, scaled by s | z + u - b s d where u is nonzero; z elsewhere |
 
-As a result, the trainer also keeps the values that were dropped when the update itself was
-compressed. A peer that skips entries sees only the sum of their updates, and discards slightly
-more. If a fragment has a single trainer, no drift is possible, so b is 1.
+Where u is zero, the update's own compression has dropped the delta's values. The trainer keeps
+these values and sends them again later. A peer that skips entries sees only the sum of their
+updates, and discards slightly more. If a fragment has a single trainer, no drift is possible, so b
+is 1.
 
 Shapes: N is the number of elements in a fragment.
 """
@@ -62,7 +67,8 @@ class Delta:
         delta_id: Identifies the delta in the log.
         tokens: The token counts reported with the delta, in total or per expert.
         num_steps: The trainer's step count when the delta was encoded.
-        is_coarse: Whether the codec has a large compression error, which later deltas must carry.
+        is_coarse: Whether the codec has a large compression error, which must be sent in later
+            deltas.
         sparse: The cached decoded packet, if the codec is sparse. Sparse packets are slow to
             decode. Dense packets are not cached, because they can be as large as the fragment.
         norm: The norm of the uncompressed delta. It is measured only after the trainer's last step,
@@ -94,12 +100,12 @@ class DeltaTracker:
     A shallow copy is independent of the original.
 
     Attributes:
-        fragment: The fragment's layout.
-        manifest: The run's manifest.
+        fragment: The layout of the fragment's tensors.
+        manifest: The run's immutable configuration.
         delta: The delta that is in flight.
-        counted_tokens: The trainer's tokens that are covered by merged deltas, or that were
-            processed before it began to train this fragment.
-        num_steps: The trainer's step count up to which progress has been merged.
+        counted_tokens: The token counts that must not be reported again. They cover merged deltas,
+            and any training before this fragment was assigned to the peer.
+        num_steps: The last training step whose progress has been merged.
         is_complete: Whether the latest merged delta left no remainder to send.
     """
 

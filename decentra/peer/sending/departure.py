@@ -1,9 +1,9 @@
-"""Decides when a peer leaves an asynchronous run after its trainer has finished.
+"""Decides when a peer leaves an asynchronous run after its training loop has finished.
 
-The peer leaves once all its progress has been merged. If the trainer requests it, the peer also
-waits for the other trainers to finish, so that all end with the same weights. This wait has no
-timeout, because an idle trainer cannot be distinguished from a slow one. The organiser can end it
-with `decentra stop`; see `coordination.ending`.
+The peer leaves once all its deltas have been merged. If the training script requests it, the peer
+also waits for the other training peers to finish, so that all end with the same weights. This wait
+has no timeout, because an idle peer cannot be distinguished from a slow one. The organiser can end
+the wait with `decentra stop`; see `coordination.ending`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ ABSENT_HOST_S = timing.DIAL_S  # how long a departing peer waits for an unreacha
 
 @dataclass(frozen=True)
 class Departure:
-    """Polls the run's state until a peer whose trainer has finished may leave."""
+    """Polls the run's state after training has finished, until this peer may leave."""
 
     session: ServiceSession
     replica: Replica
@@ -81,7 +81,7 @@ class Departure:
             return timing.EXPIRY_S
 
         state = self.session.view.state
-        is_end_near = state.is_stopping or state.progress == 1  # wait for the run's final entry
+        is_end_near = state.is_stopping or state.progress == 1  # wait for the run to end
         is_done = is_connected and self.sender.has_sent_all and self.replica.is_up_to_date
         if is_end_near or not is_done or any(peer.is_live for peer in unfinished):
             return math.inf

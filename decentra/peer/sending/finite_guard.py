@@ -1,8 +1,9 @@
-"""Pauses a trainer whose steps keep producing NaN or infinite values.
+"""Pauses this peer's training process (the trainer) if it keeps producing NaN or Inf values.
 
-The cause may be this peer's device or data, but also the run's weights or learning rate. The peer
-therefore pauses instead of exiting, and retries after a rollback or when a new training stage
-starts. It exits only if other peers produce finite values from the same weights.
+The cause may be local (the device or the data) or global (the run's weights or learning rate). The
+peer therefore pauses instead of exiting. It retries after a rollback, or when the organiser starts
+a new stage, which is a phase of the run with its own learning rate and dataset. It exits only if
+other peers produce finite values from the same weights.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.runtime.system import EventSink
 
 MAX_DISCARDED_DELTAS = 3  # in a row; a single bad batch spoils only one delta
-# The number of new deltas that show that another peer is healthy. Its first delta may have been
-# computed before this peer paused, so a second one is required.
+# Another peer counts as healthy after this many new deltas. Its first delta may have been computed
+# before this peer paused, so a second delta is required.
 NUM_NEW_DELTAS = 2
 
 PAUSED_STATE = "paused: not finite"
@@ -38,7 +39,7 @@ class FiniteGuard:
 
     Attributes:
         cause: The reason why the trainer is paused. Empty if it is not paused.
-        error: The error with which the peer must exit. Empty if there is none.
+        error: The message of a fatal error, which makes the peer exit. Empty if there is none.
     """
 
     def __init__(
@@ -112,7 +113,8 @@ class FiniteGuard:
     def _are_others_finite(self) -> bool:
         """Returns whether at least as many peers stay finite as have paused.
 
-        A single peer that only claims to train therefore cannot make several others exit.
+        This prevents a single malicious peer from making several paused peers exit by faking finite
+        deltas.
         """
         view = self._session.view
         others = [peer for peer in view.peers.values() if peer.is_live and peer.peer != view.me]

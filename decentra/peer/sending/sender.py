@@ -1,6 +1,7 @@
-"""The interface through which a sidecar paces its trainer and sends deltas.
+"""The interface for pacing the training process (the trainer) and sending its deltas.
 
-`SliceSender` implements it for synchronous runs, and `DeltaSender` for asynchronous runs.
+A sender runs in the sidecar, the networking process next to the trainer. `SliceSender` implements
+the interface for synchronous runs, and `DeltaSender` for asynchronous runs.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ class Sender(ABC):
     """The task that sets the trainer's step limit, and encodes and sends its deltas.
 
     Attributes:
-        process: Identifies this process of the peer in its delta ids.
-        session: The stream to the service.
-        replica: The committed weights.
-        trainer_sync: Provides the trainer and the delta tracker of each fragment.
-        pusher: Delivers the deltas.
-        ports: The worker and the events.
+        process: A unique id for this sidecar process. It is part of each delta's id.
+        session: The connection to the coordinator on the host.
+        replica: This peer's copy of the global weights.
+        trainer_sync: Provides access to the trainer and its unmerged deltas.
+        pusher: Uploads the deltas.
+        ports: Provides the worker thread and the event sink.
         wakeup: A signal that is set when `step` may have work.
         guard: Pauses the trainer while its steps are not finite.
     """
@@ -54,7 +55,7 @@ class Sender(ABC):
 
     @abstractmethod
     def pace_trainer(self) -> None:
-        """Sends the trainer the run's progress, and the step after which it must pause."""
+        """Sends the trainer the run's progress, and its step limit."""
 
     @abstractmethod
     async def step(self, pushes: asyncio.TaskGroup) -> bool:
@@ -74,17 +75,17 @@ class Sender(ABC):
 
     @property
     def data_size(self) -> DataSize | None:
-        """The rows and steps that this peer declares in a synchronous run, once known."""
+        """This peer's number of examples and steps in a synchronous run, once known."""
         return None
 
     @property
     def tokens_per_s(self) -> float:
-        """See `Counters.tokens_per_s`."""
+        """The recent training throughput in tokens per second."""
         return self._trainer.totals.tokens_per_s
 
     @property
     def round_steps(self) -> int:
-        """See `Counters.round_steps`."""
+        """The typical number of local steps per delta in an asynchronous run; 0 if unknown."""
         return 0
 
     @property
@@ -94,5 +95,5 @@ class Sender(ABC):
 
     @property
     def has_ended_loop(self) -> bool:
-        """Whether stopping the run has ended the training loop, which then cannot be resumed."""
+        """Whether the training loop has exited for good because the run is stopping."""
         return False

@@ -1,4 +1,9 @@
-"""Reports the trainer's position in the shards of the run's dataset to the averaging service."""
+"""Reports the training process's read position in the run's dataset to the coordinator.
+
+If a run has a shared dataset, the coordinator on the host splits it into shards and assigns them to
+the peers. It uses these reports to record progress and to assign new shards. Each stage (phase) of
+a run may have a different dataset.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +16,14 @@ from decentra.peer.tasks import loop_time
 from decentra.protocol import timing
 from decentra.protocol.shards import SHARDS_PER_READER, ShardReport, unread_rows
 
-POLL_S = timing.TICK_S  # longer than `shard_assigner.MIN_DEAL_INTERVAL_S`
+# Must exceed the coordinator's rate limit on assignments, `shard_assigner.MIN_DEAL_INTERVAL_S`.
+POLL_S = timing.TICK_S
 # If the machine crashes, the rows read since the last report are read again.
 REPORT_INTERVAL_S = timing.RETRY_S
 
 
 async def report_shards(trainer: TrainerProxy, session: ServiceSession) -> None:
-    """Forwards the run's datasets to the trainer, and the trainer's reports to the service.
+    """Forwards the run's datasets to the trainer, and its reports to the coordinator.
 
     Runs until the task is cancelled. Reports are more frequent while the trainer needs a new shard.
     """

@@ -1,8 +1,12 @@
-"""Paces the trainer and sends its deltas in a synchronous run.
+"""Paces the training process (the trainer) and sends its deltas in a synchronous run.
 
-In each round, the trainer runs one slice (its local steps for that round) and sends one delta per
-fragment. Between slices, it is blocked. A slice is valid only for the weights that it started from.
-If the run's weights change without including the slice, its progress is discarded.
+In each round, the trainer runs a fixed range of local steps, called a slice. The peer then sends
+one delta per fragment (a group of parameters that is synchronised as a unit), and the trainer
+blocks until the next round. A slice is valid only for its starting weights. If the global weights
+change before the slice is merged, its progress is discarded.
+
+If a training script does not wait for the other peers and starts before the first round has
+completed, it runs as a "trial". It then trains without a step limit, and sends no deltas.
 
 When the run stops, a trainer with a validation set is unblocked once more to evaluate the final
 weights.
@@ -26,12 +30,14 @@ class _Slice:
 
     Attributes:
         round: The round that the slice belongs to.
-        weights: The `log.digest_of_all` of the weights that the slice started from.
-        start: The fragment states and the set of trained fragments at the start of the slice.
+        weights: The digest of the global weights at the start of the slice.
+        start: The version of each fragment, and the set of trained fragments, at the start of the
+            slice. If either changes, the slice is invalid.
         steps: The slice's range of steps, counted across all of this peer's epochs.
         step_limit: The value of the trainer's own step counter at the end of the slice.
-        num_missed_steps: See `Pace`.
-        is_encoded: Whether the slice's deltas have been encoded. They are then in flight or merged.
+        num_missed_steps: The number of earlier steps that this peer skipped by missing rounds.
+        is_encoded: Whether the slice's deltas have been encoded. They are then being sent or
+            merged.
     """
 
     round: int
@@ -56,7 +62,7 @@ class SliceSender(Sender):
 
     @property
     def data_size(self) -> DataSize | None:
-        """The trainer's declared rows and steps. None in a trial or before they are reported."""
+        """The trainer's number of examples and steps. None in a trial or while unknown."""
         totals = self._trainer.totals
         if self._is_trial is not False or totals.total_steps is None:
             return None
@@ -154,7 +160,7 @@ class SliceSender(Sender):
     def _is_open(self, current: _Slice) -> bool:
         trackers = self.trainer_sync.trackers.values()
         if current.is_encoded and any(tracker.delta is None for tracker in trackers):
-            return False  # already merged, even if a restarted host has lost that entry
+            return False  # already merged, even if a restarted host has lost the update
         return current.round == self._view.state.open_round and current.start == self._start()
 
     async def _begin_next(self) -> bool:
@@ -205,7 +211,8 @@ class SliceSender(Sender):
         encoder.delta_id = replace(encoder.delta_id, round=current.round, start=current.weights)
         while not await encoder.encode(fragments, lambda: is_last):
             if self.guard.is_paused:
-                self._slice = None  # Block the round, so that no more examples are skipped.
+                # Send nothing, so that the round waits instead of skipping this peer's examples.
+                self._slice = None
                 return False
             self.pusher.trained_fraction = 0.0
         current.is_encoded = True

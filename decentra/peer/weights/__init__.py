@@ -1,1 +1,1 @@
-"""Keeps a peer's weights in sync with the run's log. Start reading at `replica`."""
+"""Applies the run's updates to a peer's copy of the weights. Start reading at `replica`."""

@@ -1,7 +1,14 @@
-"""The worker job that applies changes from the log to the committed and the live weights.
+"""Applies changes from the run log to this peer's weights, in a worker thread.
 
-The committed weights are the result of the run's log, and the live weights are the trainer's copy.
-See the table in `delta_tracker` for how the live weights change.
+A change is either an update to add, or a full set of weights to load. See the table in
+`delta_tracker` for how an update affects the live weights.
+
+Terms:
+    fragment: A group of parameters that is synchronised as a unit.
+    log: The run's signed, append-only log of updates and membership changes.
+    committed and live weights: The global model, and the trainer's local model.
+    tracker: A `DeltaTracker`, which records how much local progress has been merged.
+    storage peer: A peer that stores and serves the weights, but does not train.
 
 Shapes: N is the number of elements in a fragment.
 """
@@ -33,12 +40,12 @@ class LiveFragment:
     """The trainer's state for one fragment.
 
     Attributes:
-        memory: The shared memory through which changes to the live weights are sent. None before
-            the trainer has started.
-        tracker: A copy of the fragment's tracker, which the job changes. None if this peer does
-            not train the fragment.
+        memory: The shared memory for sending weight changes to the trainer. None before the trainer
+            has started.
+        tracker: A copy of the fragment's tracker. The job modifies it in place. None if this peer
+            does not train the fragment.
         progress: The trainer's steps and tokens so far.
-        packed_bits: The bit width of each matrix that the trainer wants in packed form, by name.
+        packed_bits: The bit width of each matrix that the trainer stores quantised, by name.
     """
 
     memory: SharedMemory | None
@@ -56,7 +63,7 @@ class ApplyJob:
         payload: The encoded update, or the fragment's full weights.
         store: The committed weights. The job has exclusive access to their tensor. Empty for a new
             fragment.
-        state_before: The fragment's log state that corresponds to `store`.
+        state_before: The fragment's state in the log before this change.
         live: The trainer's state for the fragment. None at a storage peer.
     """
 
@@ -96,7 +103,7 @@ class BatchResult:
 
     Attributes:
         applied: The changes that were applied.
-        unreadable: The reason for each fragment whose payload was rejected.
+        unreadable: The error message for each fragment with an invalid payload.
         disk_error: The error that ended the batch early.
     """
 
@@ -172,7 +179,7 @@ def _replace_weights(job: ApplyJob) -> tuple[FragmentStore, Tensor | None]:
         if job.store.digest:
             difference_N = values_N - job.store.values_N
         elif job.state_before is not None and job.state_before.weights == state.weights:
-            # The committed weights were damaged in memory, and the live ones were not.
+            # The committed weights were corrupted in memory, but the live weights are intact.
             difference_N = torch.zeros_like(values_N)
     return job.store.overwrite(state.entry, state.weights, values_N), difference_N
 
@@ -196,7 +203,7 @@ def _reload_live(
 
 
 def put_weights(memory: SharedMemory, store: FragmentStore, packed_bits: Mapping[str, int]) -> None:
-    """Sends committed weights to the trainer, already packed if it needs them in that form."""
+    """Sends committed weights to the trainer, quantised if `packed_bits` is not empty."""
     fragment = store.fragment
     if packed_bits:
         memory.put("load-packed", fragment.id, pack_fragment(fragment, store.values_N, packed_bits))

@@ -1,4 +1,9 @@
-"""Queues the changes in the log that a peer has not yet applied. No I/O, no clock."""
+"""Queues the weight changes that a peer has received but not yet applied.
+
+Changes come from the run log, the signed history of the run. A change is either an update to add,
+or a full set of weights to load. There is one queue per fragment (a group of parameters that is
+synchronised as a unit). This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +18,8 @@ from decentra.storage.replica_state import PendingChange
 class Backlog:
     """The pending changes of each fragment, oldest first.
 
-    A change stays here while the worker applies it, so a fragment without pending changes has the
-    newest weights.
+    A change is removed only after it has been applied, so a fragment without pending changes has
+    the newest weights.
     """
 
     def __init__(self, view: RunView) -> None:
@@ -53,7 +58,7 @@ class Backlog:
         return queue is not None and len(queue) > 0 and queue[0] == change
 
     def is_unsettled(self, fragment: FragmentId) -> bool:
-        """Returns whether a fragment's weights may come from entries no longer in the run's log."""
+        """Returns whether a fragment's weights may include updates that the log has dropped."""
         return fragment in self._unsettled
 
     def append(self, change: PendingChange) -> None:
@@ -66,7 +71,7 @@ class Backlog:
         The latest weights are used because other peers may no longer have older ones.
 
         Args:
-            fragment: The fragment's id.
+            fragment: The fragment to download.
             after: A pending change to keep and apply first.
         """
         queue = deque([self.newest_change(fragment)])
@@ -75,7 +80,10 @@ class Backlog:
         self._queues[fragment] = queue
 
     def restart(self, stale_fragments: Iterable[FragmentId]) -> None:
-        """Drops all changes after the log skipped to a snapshot, and refetches stale fragments."""
+        """Drops all pending changes, and queues a full download of each stale fragment.
+
+        This is needed when the peer receives a snapshot of the log instead of the missed entries.
+        """
         self._queues = {}
         self._unsettled = set()
         for fragment in stale_fragments:

@@ -1,10 +1,18 @@
-"""Tracks the earlier rounds whose weights a peer can reconstruct.
+"""Tracks which earlier rounds a peer can reconstruct, for rollbacks and for downloads.
 
-These are the recent rounds and, at the host, the rounds with a checkpoint.
+Every peer can reconstruct recent rounds from its stored updates. The host also keeps checkpoints of
+selected older rounds.
 
-A checkpoint of a round does not copy any weights. It pins the existing files that are needed to
-reconstruct each fragment at that round, which protects them from deletion. An index blob lists
-these files, so a reader can fetch the entire round by digest.
+A checkpoint does not copy any weights. It pins the existing files of that round, which protects
+them from garbage collection. An index blob lists these files, so a client can fetch the entire
+round by digest.
+
+Terms:
+    fragment: A group of parameters that is synchronised as a unit.
+    log: The run's signed, append-only log of updates and membership changes.
+    blob: A content-addressed file, such as an update or a fragment's weights.
+    stage: A phase of a run with its own budget, learning rate and dataset.
+    milestone: A round that is always kept, such as the last round of a stage.
 """
 
 from __future__ import annotations
@@ -38,7 +46,7 @@ class EarlierRounds:
         self._ports = ports
         self._recent: dict[int, RestorePoint] = {}  # by round, oldest first
         self._void: set[RoundCheckpoint] = set()  # checkpoints of rounds that were rolled back
-        self._sealed_round: int | None = None  # the recorded weights of this round are final
+        self._sealed_round: int | None = None  # later entries cannot redefine this round
 
     @property
     def recent(self) -> tuple[RestorePoint, ...]:
@@ -47,14 +55,14 @@ class EarlierRounds:
 
     @property
     def checkpoints(self) -> tuple[RoundCheckpoint, ...]:
-        """The checkpoints of whole rounds, oldest first."""
+        """The checkpoints that have not been rolled back, oldest first."""
         return tuple(sorted(self._weights.checkpoints.keys() - self._void))
 
     def follow(self, entry: log.Entry) -> None:
         """Updates the list of recent rounds after `entry` has been applied to the run's state.
 
-        In an asynchronous run, a round ends when the model's dense module is updated. If there is
-        no dense module, a round lasts until the next one opens. The last round of a stage or of the
+        In an asynchronous run, a round ends when the dense (non-expert) parameters are updated. If
+        there are none, a round lasts until the next one begins. The last round of a stage or of the
         run includes all updates up to the end of that stage or run.
         """
         state = self._state
@@ -75,8 +83,7 @@ class EarlierRounds:
         last_valid = number - 1
         if isinstance(entry, log.Rollback) and not state.manifest.is_sync:
             last_valid = min(last_valid, self._round_with(point.weights))
-        # Async runs never reuse round numbers, so their milestones (rounds that are always kept,
-        # such as the end of a stage) survive a rollback.
+        # Async runs never reuse round numbers, so their milestones survive a rollback.
         lasting = set() if state.manifest.is_sync else set(state.milestones)
         if isinstance(entry, log.Rollback):
             self._sealed_round = number
@@ -124,7 +131,7 @@ class EarlierRounds:
         index = RoundIndex(tuple(filter(None, fragments)))
         return index if log.digest_of_all(index.weights) == point.weights else None
 
-    # ------------------------------------------------------------ the host's checkpoints
+    # ------------------------------------------------------------ The host's checkpoints
 
     async def load(self, saved: ReplicaState) -> None:
         """Restores the state saved by an earlier process. Drops checkpoints with missing files."""
@@ -133,7 +140,7 @@ class EarlierRounds:
             index = await self._ports.compute(_pin_stored, self._ports.blobs, checkpoint.index)
             if index is not None:
                 self._weights.checkpoints[checkpoint] = index
-        # The earlier process may have seen a rollback.
+        # The latest checkpoint may be the result of a rollback, so it must not be redefined.
         self._sealed_round = max((each.point.round for each in self.checkpoints), default=None)
 
     async def take_due_checkpoints(self, position: int) -> None:
@@ -158,7 +165,8 @@ class EarlierRounds:
     async def keep_newest_closed(self) -> None:
         """Checkpoints the latest completed round, as a target for a rollback.
 
-        The checkpoint is needed if newer full weights can be downloaded for only some fragments.
+        If the host then obtains newer weights for only some fragments, it can roll back to this
+        round to get a consistent model.
 
         Raises:
             OSError: The disk is full.

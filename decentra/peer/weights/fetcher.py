@@ -1,6 +1,9 @@
-"""Fetches the updates and full weights that a peer needs to catch up with the log.
+"""Fetches the updates and full weights that a peer needs to catch up with the run.
 
-Each payload is read from disk, computed locally, or downloaded from another peer.
+The run log (the signed history of the run) records only the digest of each change to the weights.
+This module obtains the content, called the payload, which is an encoded update or a fragment's full
+weights. A fragment is a group of parameters that is synchronised as a unit. Each payload is read
+from disk, computed locally, or downloaded from another peer.
 """
 
 from __future__ import annotations
@@ -64,13 +67,13 @@ class Fetcher:
         return sorted(self._fetched.values(), key=lambda ready: self._rank_of(ready.change))
 
     async def prefetch(self, tasks: asyncio.TaskGroup) -> bool:
-        """Starts more fetches while the replica is busy. Used as a step for `run_steps`."""
+        """Starts more fetches while earlier payloads are being applied. Always returns False."""
         if self._fetched:
             self._start_fetches(tasks)
         return False
 
     def payload_of(self, request: GetBlob) -> bytes | None:
-        """Returns a blob that was fetched and waits to be applied."""
+        """Returns the requested payload if it has been fetched but not yet applied."""
         fetched = self._fetched.get(request.fragment)
         if fetched is None or fetched.change.digest != request.digest:
             return None
@@ -96,7 +99,7 @@ class Fetcher:
 
     @property
     def progress_bytes(self) -> int:
-        """See `Downloader`."""
+        """The number of bytes downloaded so far, excluding excessive retransmissions."""
         return self._links.downloader.progress_bytes
 
     def discard(self, fragment: FragmentId) -> None:
@@ -119,8 +122,8 @@ class Fetcher:
     def _rank_of(self, change: PendingChange) -> tuple[int, int, FragmentId]:
         """Returns the sort key that determines the fetch order.
 
-        All peers use the same order, so a source fetches blobs in the order in which other peers
-        request them.
+        Peers download from each other. Because they all use the same order, a source usually has a
+        payload by the time it is requested.
         """
         return self._num_failures[change.fragment], change.fragment_state.entry, change.fragment
 

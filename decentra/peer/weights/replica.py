@@ -1,13 +1,19 @@
 """Keeps this peer's weights in sync with the run's log.
 
-Each fragment of the model is updated independently. The peer applies the logged updates one by one,
-or downloads the fragment's full weights if they are smaller than the pending updates. A change is
-read from a log entry and queued in the `Backlog`. The `Fetcher` obtains its payload, a job from
-`apply` updates the committed weights and the trainer's weights, and the result is stored in the
-`WeightTable`.
+Each fragment is updated independently. The peer applies the logged updates one by one, or downloads
+the fragment's full weights if they are smaller than the pending updates. Either kind of change is
+first queued in the `Backlog`. The `Fetcher` then obtains its content (the payload). Finally, a
+worker job applies it to the committed weights in the `WeightTable` and to the trainer's weights.
 
-The initial weights of a new adapter can be computed locally. A new peer that receives the log from
-its first entry therefore starts from these weights, and catches up in the same way.
+The initial weights of a new adapter can be computed locally. If a new peer receives the log from
+its first entry, it therefore replays the updates on these weights instead of downloading the model.
+
+Terms:
+    fragment: A group of parameters that is synchronised as a unit.
+    log: The run's signed, append-only log of updates and membership changes.
+    committed weights: This peer's copy of the global model.
+    blob: A content-addressed file, such as an update or a fragment's weights.
+    storage peer: A peer that stores and serves the weights, but does not train.
 """
 
 from __future__ import annotations
@@ -46,7 +52,7 @@ from decentra.storage.replica_state import (
 )
 
 REQUEST_COST_BYTES = 16 << 10  # the overhead of one request, expressed in bytes
-# Limits how often the state file is saved, since it is large for large models.
+# Limits the average write rate for the state file, which grows with the size of the model.
 MAX_SAVED_BYTES_PER_S = 50e3
 
 
@@ -57,7 +63,7 @@ class Replica:
         session: Provides the log.
         weights: The table that stores the weights.
         links: Downloads updates and weights.
-        ports: The disk, the worker and the events.
+        ports: Provides the disk, the worker thread and the event sink.
         trainer_sync: Passes weight changes to the trainer. None at a storage peer.
 
     Attributes:
@@ -65,11 +71,10 @@ class Replica:
         backlog: The changes in the log that have not been applied yet.
         fetcher: Fetches the payloads of those changes.
         earlier_rounds: The rounds that can be reconstructed from the stored files.
-        rescue: Keeps copies of the weights that the host has lost.
+        rescue: Backs up this peer's weights if the host has lost recent rounds.
         has_weights: Whether this peer has had the weights of all fragments at least once.
         progressed: A signal that is set after a step that applied changes.
-        changed: A signal that is set with `progressed`, when the log changes, and when a fetch
-            finishes.
+        changed: A signal that is set when changes are applied, the log grows or a fetch finishes.
     """
 
     def __init__(
@@ -99,7 +104,7 @@ class Replica:
         self._save_due_at = 0.0
         self._saved_essentials: object = None
 
-    # ------------------------------------------------------------ progress
+    # ------------------------------------------------------------ Progress
 
     @property
     def position(self) -> int:
@@ -113,12 +118,12 @@ class Replica:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the weights of all fragments are those of the newest received entry."""
+        """Whether all received log entries have been applied to all fragments."""
         return 0 < self.position == self._state.number and self._has_all_fragments()
 
     @property
     def is_rolling_back(self) -> bool:
-        """Whether some fragments still have weights that the organiser has discarded."""
+        """Whether some fragments still have their weights from before a rollback."""
         for change in self.backlog.next_changes():
             applied = self.weights.state_of(change.fragment)
             newest = self._state.fragment_states[change.fragment]
@@ -131,7 +136,11 @@ class Replica:
         return fragment in self.weights and not self.backlog.has(fragment)
 
     def stuck_weights(self) -> tuple[tuple[FragmentId, Digest], ...]:
-        """See `Heartbeat`."""
+        """Returns the fragments that cannot be downloaded, each with its fallback digest.
+
+        In a synchronous run, one such fragment makes all fragments fall back to the latest complete
+        round that this peer can reconstruct.
+        """
         digests = self.weights.digests()
         stuck = self.fetcher.stuck_fragments()
         if stuck and self._state.manifest.is_sync:
@@ -193,12 +202,12 @@ class Replica:
             return FragmentProgress(
                 f"getting the updates of round {num_rounds}", num_all - num_pending, num_all
             )
-        return None  # the trainer does not wait for these
+        return None  # in an asynchronous run, pending updates do not block training
 
     def _has_all_fragments(self) -> bool:
         return all(fragment in self.weights for fragment in self._state.fragment_states)
 
-    # ------------------------------------------------------------ receiving the log
+    # ------------------------------------------------------------ Receiving the log
 
     def follow(self, continuation: Continuation) -> None:
         """Appends new entries to the log, and queues the changes that they make."""
@@ -224,7 +233,7 @@ class Replica:
         elif is_replay:
             self._replayed_until = self._state.number
             for change in self.backlog.next_changes():
-                # The updates are larger than the full weights.
+                # Replay only from locally computed weights. Otherwise download the latest weights.
                 if not self.fetcher.can_compute(change):
                     self.backlog.skip_to_newest(change.fragment)
         if self._trainer_sync is not None and (has_lost_commits or self._state.branch != branch):
@@ -242,7 +251,7 @@ class Replica:
         if lineage.includes_commit(snapshot.last_commits, state.last_commit):
             return False
         reason = (
-            "the host went on without the newest rounds that this peer had; "
+            "the host has lost the latest rounds that this peer received; "
             "this peer loads the run's weights, and keeps or repeats its unmerged work"
         )
         self._ports.events.emit("log-lost", reason=reason)
@@ -266,10 +275,12 @@ class Replica:
         fragment = change.fragment
         pending = self.backlog.of(fragment)
         if self._needs_first_download(pending[0]):
-            self.backlog.skip_to_newest(fragment)  # a source would have to compute older weights
+            # Request the latest weights, since other peers would have to reconstruct older ones.
+            self.backlog.skip_to_newest(fragment)
             return
         downloads = [item for item in pending if not item.is_stored]
-        # A storage peer prefers updates, because it serves the recent ones to the others.
+        # A storage peer ignores the request overhead, which favours updates over full weights. It
+        # needs the recent updates to serve them to other peers.
         request_bytes = 0 if self._trainer_sync is None else REQUEST_COST_BYTES
         update_bytes = sum(item.fragment_state.num_bytes + request_bytes for item in downloads)
         weight_bytes = FLOAT_BYTES * self.weights.layout[fragment].num_elements + request_bytes
@@ -285,7 +296,7 @@ class Replica:
             return False
         return not self.fetcher.can_compute(change) and not self._ports.blobs.has(change.digest)
 
-    # ------------------------------------------------------------ applying changes
+    # ------------------------------------------------------------ Applying changes
 
     async def step(self, fetches: asyncio.TaskGroup) -> bool:
         """Applies the changes whose payloads are available, and starts fetching the others.
@@ -302,7 +313,7 @@ class Replica:
         while self._to_verify:
             await self._verify(self._to_verify.pop())
         me = self._view.peer(self._view.me)
-        if self._trainer_sync is not None and me.name:  # until then the trainer waits
+        if self._trainer_sync is not None and me.name:  # named once the run has accepted it
             await self._trainer_sync.follow_placement(me.experts)
         self._queue_missing_fragments()
 
@@ -368,8 +379,8 @@ class Replica:
             await uncancellable(self._apply_batch(ready))
             return
         by_fragment = {item.change.fragment: item for item in ready}
-        # Begin the exchange with the trainer before acquiring the lock, in the same order as the
-        # delta sender.
+        # To avoid a deadlock, begin the exchange with the trainer before acquiring the lock. The
+        # delta sender uses the same order.
         async with self._trainer_sync.trainer.exchanging(by_fragment):
             async for fragments in self._trainer_sync.batches(by_fragment):
                 batch = [by_fragment[fragment] for fragment in fragments]
@@ -414,7 +425,7 @@ class Replica:
         if applied.is_damaged:
             self._to_verify.add(state.fragment)
 
-    # ------------------------------------------------------------ saving and loading
+    # ------------------------------------------------------------ Saving and loading
 
     async def load(self, is_cancelled: Callable[[], bool]) -> None:
         """Loads the state that an earlier process saved. Call it before the first `step`.
@@ -475,8 +486,9 @@ class Replica:
     def _essentials(self) -> object:
         """Returns the parts of the state whose changes must be saved immediately.
 
-        A new checkpoint deletes files that the saved state refers to. A revocation or a new host
-        term must remain in effect after a restart, even if the host is unreachable.
+        A new checkpoint deletes files that the saved state refers to. A peer's revocation or a new
+        term (a change of the host process) must remain in effect after a restart, even if the host
+        is unreachable.
         """
         checkpoints = [store.files.checkpoints for store in self.weights.values()]
         return checkpoints, len(self._state.revoked), self._state.term

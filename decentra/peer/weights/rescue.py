@@ -1,8 +1,9 @@
-"""Backs up this peer's weights before it follows a host whose log does not include them.
+"""Backs up this peer's weights when the host turns out to have lost recent rounds.
 
-This happens when the host was restored from a backup while its peers were offline. The peer still
-follows the host, because the restore may be deliberate. Only the organiser can decide to continue
-the run from the peer's copy instead.
+This happens when the host was restored from an old backup while its peers were offline. The host's
+run log (the signed history of the run) then lacks updates that this peer has applied. The peer
+still switches to the host's weights, because the restore may be deliberate. It first saves a
+"rescued copy" of its own weights, and the organiser can choose to continue the run from that copy.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ class Rescue:
     """Writes and deletes a peer's rescued copies of its weights, keeping at most `MAX_COPIES`.
 
     Attributes:
-        state: The state of the log that this peer follows.
-        weights: The committed weights.
-        ports: The disk, the worker and the events.
+        state: The run's state according to this peer's current log.
+        weights: This peer's copy of the global weights.
+        ports: Provides the disk, the worker thread and the event sink.
         copies: The copies on disk.
     """
 
@@ -46,7 +47,8 @@ class Rescue:
     def schedule(self, saved: ReplicaState) -> None:
         """Requests a copy of the current weights, with the log that they belong to.
 
-        If a copy is already pending, the weights have not changed since, so that request remains.
+        An earlier pending request takes precedence. The weights cannot change until that copy is
+        written, so they still belong to the earlier log.
         """
         self._pending = self._pending or saved
 
@@ -73,7 +75,7 @@ class Rescue:
         return RescuedCopy(state.num_rounds, state.last_commit)
 
     async def _keep(self, copy: RescuedCopy, saved: ReplicaState) -> None:
-        """Writes a copy if it is among those with the most rounds, and deletes any others."""
+        """Adds a copy, and keeps only the `MAX_COPIES` copies with the most rounds."""
         found = await self.ports.compute(self.ports.rescued.find)
         others = [other for other in found if other.num_rounds != copy.num_rounds]
         for replaced in set(found) - {copy, *others}:
@@ -94,9 +96,10 @@ class Rescue:
             self._report(copy)
 
     async def delete_recovered(self) -> None:
-        """Deletes the copies that the run has continued from. The weights must be up to date."""
+        """Deletes the copies whose rounds are back in the log. Requires up-to-date weights."""
         for copy in self.copies:
-            # `includes_commit` would also accept any commit that is older than the recorded terms.
+            # Require proof that the log has the commit. `RunState.includes_commit` is too lenient
+            # here, because it also accepts commits that are too old to be checked.
             if any(last.includes(copy.commit) for last in self.state.last_commits):
                 await self.ports.compute(self.ports.rescued.delete, copy)
                 self.copies = [other for other in self.copies if other != copy]

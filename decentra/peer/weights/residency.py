@@ -1,9 +1,10 @@
 """Keeps the experts that a peer does not train in RAM if they fit, and on disk otherwise.
 
-In a large model, these experts start in memory-mapped files, because the trainer's memory usage is
-known only after its first steps. Mapped files are expensive: even a sparse update touches every
-page, so each round rewrites the whole file. Experts are therefore moved to RAM when possible. They
-are moved back when memory runs low, for example after the peer is assigned more experts.
+In an MoE run, each peer stores all experts but may train only some. In a large model, the other
+experts start in memory-mapped files, because the training process's memory usage is known only
+after its first steps. Mapped files are expensive: even a sparse update touches every page, so each
+round rewrites the whole file. Experts are therefore moved to RAM when possible, and moved back when
+memory runs low. They move in fragments, the groups of parameters that are synchronised as a unit.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from decentra.peer.weights.weight_table import WeightTable
 from decentra.runtime.system import EventSink
 from decentra.runtime.units import format_gib
 
-# Larger than the reserve, so that experts move to disk before training has to pause for memory.
+# Experts move to disk when free memory falls below this. Training pauses at `RESERVE_BYTES`, so
+# this threshold must be higher.
 MIN_SPARE_BYTES = 2 * RESERVE_BYTES
 # The memory that must remain free after a fragment moves to RAM. The gap between the two thresholds
 # prevents fragments from moving back and forth.
@@ -33,9 +35,9 @@ class Residency:
     """Moves other peers' experts between RAM and mapped files, and warns about disk writes.
 
     Args:
-        manifest: The run's manifest.
-        weights: This peer's committed weights.
-        events: Receives the notices.
+        manifest: The run's immutable configuration.
+        weights: This peer's copy of the global weights.
+        events: Receives messages for the user.
         available_bytes: Returns how much more memory this process can currently allocate.
     """
 

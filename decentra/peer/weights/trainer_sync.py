@@ -1,4 +1,14 @@
-"""Sends the run's committed weights to the trainer, and tracks which fragments it trains."""
+"""Sends the global weights to the training process, and tracks which fragments it trains.
+
+This module runs in the sidecar, and passes weights to the trainer through shared memory.
+
+Terms:
+    sidecar: The networking process that runs next to the training process (the trainer).
+    fragment: A group of parameters that is synchronised as a unit.
+    committed and live weights: The global model, and the trainer's local model.
+    tracker: A `DeltaTracker`, which records how much local progress has been merged.
+    rewind: Replacing weights that the run has discarded, for example in a rollback.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +39,9 @@ class TrainerSync:
 
     Attributes:
         trainer: The proxy for the training process.
-        is_rewinding: Whether the trainer still has weights that the log has discarded, for example
-            in a rollback.
-        num_rewinds: The number of times that such discarded weights were replaced.
-        num_discarded_tokens: The tokens of the steps that `discard_non_finite` has dropped.
+        is_rewinding: Whether the trainer still has weights that the run has discarded.
+        num_rewinds: The number of completed rewinds.
+        num_discarded_tokens: The number of tokens in steps that were discarded as non-finite.
     """
 
     def __init__(
@@ -85,7 +94,7 @@ class TrainerSync:
                 del self._trackers[fragment]  # its unsent progress is discarded
         moved = sorted(fragment for fragment in lost | gained if fragment in self._weights)
         if not self.trainer.is_paused:
-            await self.load(moved)  # the trainer has only a frozen copy of a gained expert
+            await self.load(moved)  # newly assigned experts were frozen and need fresh weights
         for fragment in sorted(gained):
             self._trackers[fragment] = self._new_tracker(fragment)
         await self._weights.set_trained(trained)
@@ -116,7 +125,7 @@ class TrainerSync:
         await self.load(fragments)
 
     async def discard_non_finite(self, num_finite_tokens: int) -> None:
-        """Reloads all trained weights, and removes the steps up to that reload from all counts.
+        """Resets the trainer to the committed weights, and counts the lost steps as discarded.
 
         Args:
             num_finite_tokens: The trainer's token count when its weights were last finite.
@@ -129,7 +138,7 @@ class TrainerSync:
         self.num_discarded_tokens += self.trainer.totals.num_tokens - num_finite_tokens
 
     def end_rewind(self) -> None:
-        """Invalidates the trainer's losses, once it has been sent the weights of the new branch."""
+        """Completes a rewind, and clears the losses that were measured on the old weights."""
         self.is_rewinding = False
         self.num_rewinds += 1
         self.trainer.forget_losses()

@@ -1,4 +1,14 @@
-"""Holds a peer's committed weights: the result of applying the run's log to each fragment."""
+"""Holds a peer's copy of the global model, called the committed weights.
+
+These weights are the result of applying all updates in the log. Earlier weights can be
+reconstructed by replaying stored updates on a checkpoint.
+
+Terms:
+    fragment: A group of parameters that is synchronised as a unit.
+    store: A `FragmentStore`, which holds one fragment's weights and tracks its files.
+    log: The run's signed, append-only log of updates and membership changes.
+    blob: A content-addressed file, such as an update or a fragment's weights.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +49,7 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
 
     Attributes:
         layout: The model's fragments.
-        checkpoints: The file index of each round checkpoint that `EarlierRounds` keeps.
+        checkpoints: The list of files for each checkpoint. `EarlierRounds` maintains it.
         lock: Guards the tensors, and the delta trackers that change together with them.
         saves_memory: Whether to save memory by recomputing values or keeping them on disk.
     """
@@ -78,7 +88,7 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         return self._states.get(fragment)
 
     def num_rounds(self) -> int:
-        """Returns the round of these weights, which may be behind that of the log."""
+        """Returns the round of these weights, which may lag behind the log."""
         return log.num_rounds(self._states.values())
 
     def empty_store(self, fragment: FragmentId) -> FragmentStore:
@@ -105,14 +115,14 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         """Compares a fragment's weights with the log, and repairs them from disk if necessary.
 
         Raises:
-            IntegrityError: The weights cannot be repaired. They are marked as damaged.
+            IntegrityError: The weights cannot be repaired. They are marked as corrupt.
         """
         async with self.lock:
             store = self[fragment]
             try:
                 self.put(await self._ports.compute(store.verify))
             except IntegrityError:
-                # Clear the digest, or this peer would use its own damaged weights as the source.
+                # Clear the digest, so that `read` cannot return the corrupt weights as a repair.
                 self.put(replace(store, digest=NO_DIGEST, checked=None))
                 raise
 
@@ -173,10 +183,10 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         return file
 
     async def restore(self, files: FragmentFiles) -> None:
-        """Reconstructs weights from a checkpoint and its updates, and writes them unpinned.
+        """Reconstructs weights from a checkpoint and its updates, and stores them as a blob.
 
         Raises:
-            IntegrityError: One of the files is missing or damaged.
+            IntegrityError: One of the files is missing or corrupt.
             OSError: The disk is full.
         """
         blob = await self._replay(files)
@@ -187,7 +197,8 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
     async def _replay_in_turn(self, files: FragmentFiles) -> bytes | None:
         """Reconstructs earlier weights, one request at a time, and caches the latest result.
 
-        Requests are serialised because any admitted peer can ask for earlier weights.
+        Replays are expensive, and any authenticated peer can request them. Running one at a time
+        limits the load.
         """
         digest = files.newest_weights
         async with self._is_replaying:
@@ -196,7 +207,7 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
             return self._replayed[digest]
 
     async def _replay(self, files: FragmentFiles) -> bytes | None:
-        """Returns the weights after a checkpoint and its updates, or None if a file is damaged.
+        """Returns the weights after a checkpoint and its updates, or None if a file is corrupt.
 
         This does not need `lock`. The work is split into short jobs, so that the jobs of the
         current round can run in between.
