@@ -1,5 +1,8 @@
 """Generates text from a model, adapter or adapter library saved by decentra.
 
+An adapter library is a folder of adapters with a common base model. A router selects one of them
+for each prompt.
+
 Shapes: T prompt tokens, N generated tokens.
 """
 

@@ -33,9 +33,8 @@ def open_model(source: str) -> Iterator[Path]:
     """Yields the local folder of a model. A run's model is downloaded to a temporary folder.
 
     Args:
-        source: A model or adapter folder, a Hub name (`owner/name`), or any source that
-            `decentra pull` accepts: an invite, an invite file, a run folder or a peer's state
-            directory.
+        source: A model or adapter folder, a Hub ID (`owner/name`), or any source that `decentra
+            pull` accepts: an invite, an invite file, a run folder or a peer's state directory.
 
     Raises:
         ConfigError: If `source` is not a valid model source.

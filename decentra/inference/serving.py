@@ -112,7 +112,7 @@ def ollama_template(encoder: RowEncoder, prompt_format: PromptFormat) -> str:
 
 
 def _texts_around(encoder: RowEncoder, prompt_format: PromptFormat, *roles: str) -> list[str]:
-    """Returns the template text before, between and after the given roles, as Go literals."""
+    """Returns the template text around messages with the given roles, as Go literals."""
     chat = [{"role": role, "content": _CONTENT} for role in roles]
     prompt = render_prompt(encoder, prompt_format, chat)
     # Ollama would encode trailing whitespace as a separate token. If training tokenized it

@@ -1,4 +1,4 @@
-"""Generates answers for evaluation rows and compares them with the reference answers."""
+"""Generates answers for evaluation examples (rows) and compares them with the references."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def answer_rows(
 
 
 def _batches(model: Model, rows: Sequence[EvalRow], max_tokens: int) -> Iterator[list[int]]:
-    """Yields batches of row indices that fit the token budget and, padded, the context length."""
+    """Yields batches of row indices, limited by `max_tokens` and by the context length."""
     if not rows:
         return
     max_width = count_positions(model.config) or max_tokens

@@ -1,4 +1,9 @@
-"""Evaluates a model and its base model on the same tokens, loading one model at a time."""
+"""Evaluates a model and its base model on the same tokens, loading one model at a time.
+
+This module implements `decentra eval`. It computes the loss and exact match on each dataset row,
+and can generate sample answers. The model may also be an adapter library, a folder of adapters with
+a common base model. Each row is then evaluated with the adapter that the router selects for it.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Example:
-    """A question with its reference answer and the answers of the model and the base model."""
+    """A prompt with its reference answer and the answers of the model and the base model."""
 
     question: str
     expected: str
@@ -83,7 +88,7 @@ def compare(
     arguments: Mapping[str, Any] = {},
     num_examples: int | None = 0,
 ) -> Comparison:
-    """Scores a model, and optionally a base model, on the tokens included in the training loss.
+    """Evaluates a model, and optionally a base model, on the target tokens of a dataset.
 
     Args:
         model: The folder of a model, an adapter or an adapter library.

@@ -1,4 +1,7 @@
-"""Tokenizes evaluation data in the same way as `decentra join` and caches the tokens on disk."""
+"""Tokenizes evaluation data in the same way as training data, and caches the tokens on disk.
+
+A row is one example of a dataset. A `RowReport` counts the rows that were used or skipped.
+"""
 
 from __future__ import annotations
 
@@ -68,8 +71,8 @@ def open_eval_rows(
     """Tokenizes all rows into a temporary file, without a held-out split or packing.
 
     Args:
-        data: The data locations. See `read_rows`.
-        columns: The column mapping. See `read_rows`.
+        data: The data locations, in the same form as for `decentra join`.
+        columns: The column mapping for tabular data.
         encoder: The row encoder with the model's tokenizer.
         window_tokens: The length of the windows into which plain text is split.
 
@@ -132,9 +135,9 @@ def _with_questions(
 
 
 def _find_question(row: DataRow, sequence: TokenSequence, encoder: RowEncoder) -> str:
-    """Returns the last question in a sequence's prompt.
+    """Returns the last user message in a sequence's prompt.
 
-    A multi-turn chat can be encoded as one sequence per answer, each with a different question.
+    A multi-turn chat can be encoded as one sequence per answer, each with a different prompt.
     """
     if len(row.questions) < 2:
         return row.question

@@ -1,4 +1,4 @@
-"""Per-row evaluation scores and their means with standard errors.
+"""Holds the loss and exact match of each evaluation example (row), and computes their means.
 
 Shapes: R rows.
 """

@@ -1,4 +1,4 @@
-"""Computes a model's loss and exact match on evaluation rows.
+"""Computes a model's loss and exact match on tokenized evaluation examples (rows).
 
 Greedy decoding reproduces a reference answer if and only if every target token is the argmax under
 teacher forcing, so a single forward pass yields both metrics.
@@ -35,7 +35,7 @@ _NumberedRow = tuple[int, EvalRow]
 
 
 def score_rows(model: Model, rows: EvalRows, label: str = "scoring") -> Scores:
-    """Scores a model on the rows and returns the scores in row order.
+    """Evaluates a model, and returns each row's loss and exact match in the original order.
 
     Args:
         model: A causal language model in evaluation mode.

@@ -1,8 +1,11 @@
-"""Creates and reads the file of example question embeddings that is stored with an adapter.
+"""Creates and reads the embeddings of an adapter's example prompts (called questions).
 
-The file also contains the embedding of a fixed probe sentence, which is used to verify that it was
-created with the same sentence encoder. The file is untrusted, so the encoder name in its metadata
-is used only in error messages and never to load a model.
+The embeddings are stored in a file next to the adapter. The router compares a new prompt with them
+to select an adapter from a library (a folder of adapters with a common base model).
+
+The file also contains the embedding of a fixed probe sentence, which verifies that the file was
+created with the library's sentence encoder. The file is untrusted, so the encoder name in its
+metadata is used only in error messages and never to load a model.
 
 Shapes: N questions, D embedding dimension.
 """

@@ -1,7 +1,8 @@
-"""Embeds questions with a sentence encoder saved in the sentence-transformers format.
+"""Embeds prompts for adapter routing, with an encoder in the sentence-transformers format.
 
-The model files are sanitised and then loaded with transformers. The sentence-transformers library
-is not used, because it imports arbitrary classes specified in the model folder.
+The model files are checked for unsafe content and then loaded with transformers. The
+sentence-transformers library is not used, because it imports arbitrary classes specified in the
+model folder.
 
 Shapes: N texts, B batch size, T tokens, D embedding dimension.
 """
@@ -25,7 +26,7 @@ from decentra.models.hf.pretrained import load_model
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runtime import activity
 
-# Selected from four encoders on English and German; see tests/bench/LOG.md, "models from parts".
+# Chosen in a routing benchmark of four encoders on English and German prompts (tests/bench/LOG.md).
 DEFAULT_ENCODER = "ibm-granite/granite-embedding-107m-multilingual"
 POOLING_FILE = "1_Pooling/config.json"
 PROJECTION_FILE = "2_Dense/config.json"
@@ -41,14 +42,14 @@ class SentenceEncoder:
     """A sentence encoder that runs on the CPU.
 
     Args:
-        source: A model folder or Hub name. Defaults to `DEFAULT_ENCODER`.
+        source: A local path or Hub ID. Defaults to `DEFAULT_ENCODER`.
 
     Attributes:
         name: The encoder's absolute path, or `owner/name@commit` for a Hub model.
 
     Raises:
         ConfigError: If the encoder cannot be loaded or uses an unsupported pooling mode.
-        IntegrityError: If the sanitiser rejects the encoder's files.
+        IntegrityError: If the encoder's files fail the safety checks.
     """
 
     @activity.step("loading the sentence encoder")
@@ -59,7 +60,7 @@ class SentenceEncoder:
         self.name = hub or str(folder.resolve())
         self._pooling = _read_pooling(folder, self.name)
         with warnings.catch_warnings():
-            if self.name.partition("@")[0] == DEFAULT_ENCODER:  # its unknown keys have no effect
+            if self.name.partition("@")[0] == DEFAULT_ENCODER:  # this warning is harmless for it
                 warnings.filterwarnings("ignore", ".*ignoring keys that are not known")
             self._tokenizer = load_tokenizer(folder)
             self._model = load_model(self.name, has_head=False, dtype=torch.float32).eval()

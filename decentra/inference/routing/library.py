@@ -3,7 +3,7 @@
 The folder has the following layout:
 
     decentra-library.json   pins the base model and the sentence encoder
-    adapters/NAME/          a PEFT adapter with the embeddings of its example questions
+    adapters/NAME/          a PEFT adapter with the embeddings of its example prompts
 
 No file depends on more than one adapter, so deleting an adapter's folder removes it completely.
 """

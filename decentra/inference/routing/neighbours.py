@@ -1,13 +1,14 @@
-"""Assigns a question embedding to an adapter by a weighted k-nearest-neighbour vote.
+"""Routes a prompt's embedding to an adapter by a weighted k-nearest-neighbour vote.
 
-Each example question is labelled with its *owner*, which is an adapter or the base model. The vote
-weights are the coefficients that best reconstruct the query from its neighbours
-(locality-constrained linear coding, Wang et al., CVPR 2010). As a result, features common to all
-neighbours, such as a prompt template, are ignored, and an exact match receives the entire vote.
+The index holds example prompts, called questions. Each is labelled with its *owner*, which is an
+adapter or the base model. The vote weights are the coefficients that best reconstruct the query
+from its neighbours (locality-constrained linear coding, Wang et al., CVPR 2010). As a result,
+features common to all neighbours, such as a prompt template, are ignored, and an exact match
+receives the entire vote.
 
 The base model's examples are general questions. The base model is also the fallback when a query is
-too far from the winning adapter's examples. For how the constants were tuned, see
-tests/bench/LOG.md, "models from parts".
+too far from the winning adapter's examples. The benchmarks for the constants are in
+tests/bench/LOG.md, section "models from parts".
 
 Shapes: N examples, G general examples, S sampled examples, K neighbours, O owners, D embedding
 dimension. All embeddings are L2-normalized.
@@ -36,7 +37,7 @@ Owner = str | None  # None is the base model
 
 @dataclass(frozen=True)
 class Match:
-    """The owner selected for a question, and whether the vote was tied, as for a greeting."""
+    """The selected owner, and whether the vote was tied. Ties are typical of greetings."""
 
     owner: Owner
     is_tie: bool = False
@@ -89,9 +90,10 @@ class ExampleIndex:
 def compute_threshold(general_GD: Tensor, examples_ND: Tensor) -> float:
     """Returns the minimum nearest-neighbour similarity for routing a question to an adapter.
 
-    The threshold is the midpoint between the median nearest-neighbour similarities of the adapter's
-    own examples and of the general questions. It therefore adapts to any encoder, accepts
-    paraphrases of templated questions, and does not depend on other adapters.
+    The median similarity to the adapter's nearest example is computed twice: for the adapter's own
+    examples (leave-one-out), and for the general questions. The threshold is the midpoint of the
+    two medians. It therefore adapts to the encoder's scale and does not depend on other adapters.
+    It is also low enough to accept paraphrases of templated questions.
     """
     sample_S = evenly_spaced_indices(len(examples_ND), NUM_SAMPLED)
     own = _similarities_to_others(examples_ND, sample_S).amax(dim=1).median()

@@ -1,4 +1,9 @@
-"""Defines `decentra.Router`, which selects an adapter based on the messages in a chat."""
+"""Defines `decentra.Router`, which selects an adapter based on the messages in a chat.
+
+An adapter library is a folder of adapters with a common base model. Each adapter is stored with
+embeddings of its example prompts (called questions). The router embeds the user's message and
+selects an adapter by a nearest-neighbour vote, or falls back to the base model.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +55,7 @@ class Router:
         pass only the latest message.
 
         Args:
-            messages: A question, or a list of chat messages with `role` and `content` keys.
+            messages: A prompt, or a list of chat messages with `role` and `content` keys.
             adapter: An explicit adapter name, which is validated and returned without routing.
                 Pass "base" to select the base model.
 
