@@ -251,7 +251,7 @@ class Replica:
         if lineage.includes_commit(snapshot.last_commits, state.last_commit):
             return False
         reason = (
-            "the host has lost the latest rounds that this peer received; "
+            "the host went on without the newest rounds that this peer had; "
             "this peer loads the run's weights, and keeps or repeats its unmerged work"
         )
         self._ports.events.emit("log-lost", reason=reason)
