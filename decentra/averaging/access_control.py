@@ -1,7 +1,12 @@
 """Authenticates callers of the averaging service and assigns each call to a resource quota.
 
-A party is an authenticated caller. Its quota (called a budget in the code) limits the memory and
-event loop time that its calls may use.
+The averaging service is the gRPC server on the host that coordinates a run. A caller authenticates
+with the token from its invite or, after joining, with a signed credential (`Admission`). An open
+run also accepts callers that have neither.
+
+An authenticated caller is a `Party`. Its quota (`budget` in the code) limits the memory and event
+loop time that its calls may use. An active peer has a dedicated quota, and all other callers share
+one quota per invite.
 """
 
 from __future__ import annotations
@@ -40,8 +45,9 @@ class AccessControl:
         trust: Verifies credentials and tokens.
         wall: Returns the Unix time.
         listener: The listener on the service's public port.
-        host: The id of the host's storage peer. Like the organiser, it is exempt from quotas.
-        manifest: The run's manifest.
+        host: The id of the storage peer, which runs in the host process and serves the weights.
+            Like the organiser, this peer is exempt from quotas.
+        manifest: The run's immutable configuration.
         has_budget: Returns whether a peer currently has a dedicated quota.
     """
 
@@ -64,7 +70,7 @@ class AccessControl:
         self._check_ownership = lru_cache(NUM_CACHED_ADMISSIONS)(partial(trust.verify, Ownership))
 
     def begin_call(self, context: Any) -> Call:
-        """Returns a new `Call`, and admits its connection if the metadata authenticates the caller.
+        """Returns a new `Call`, and assigns it to a quota if the caller is authenticated.
 
         Calls on an unauthenticated connection count towards `MAX_UNADMITTED_CALLS`.
 
@@ -108,7 +114,8 @@ class AccessControl:
     def give_place(self, call: Call, party: Party) -> None:
         """Like `admit`, but first withdraws the quotas of peers that have lost their slot.
 
-        Use this for a peer that may have just taken over another peer's slot in the run.
+        A run has `max_peers` slots. Use this method when a peer joins or connects, because it may
+        have been given the slot of another peer.
         """
         self._budgets.take_back(self._has_budget)
         self.admit(call, party)
@@ -124,10 +131,10 @@ class AccessControl:
         self._budgets.end_revoked(self._trust.revoked)
 
     def check_peer(self, metadata: CallMetadata) -> Admission:
-        """Returns the caller's admission, or raises `Refused` if it cannot prove ownership."""
+        """Returns the caller's credential. Raises `Refused` unless the caller owns its key."""
         admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
-        # Credentials alone are not enough, because peers (including revoked ones) have seen each
-        # other's credentials.
+        # Peers see each other's credentials, so a revoked peer could present someone else's. The
+        # caller must therefore also prove that it holds the matching private key.
         self._check_ownership(metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
         return admission
 

@@ -1,14 +1,13 @@
-"""Enforces memory and CPU quotas on gRPC calls, and terminates the calls of revoked parties.
+"""Enforces memory and CPU quotas on gRPC calls to the averaging service, the run's coordinator.
 
-A party is an authenticated caller, and a holder is the account that its usage is charged to (see
-`Party.holder`). Handlers access a call only through `Call`, so they do not have to implement quotas
-or revocation themselves.
+A party is an authenticated caller. Its usage is charged to an account called a holder: an active
+peer has its own holder, and all other callers share one per invite. Handlers access a call only
+through `Call`, so they do not have to enforce quotas or close the calls of revoked parties.
 
-A connection's memory usage is the sum of the received bytes that no handler has read yet, the bytes
-that its handlers retain, and a fixed overhead for the connection and each open call. TCP
-backpressure slows down a client that sends faster than its handlers read, so a waiting client uses
-little memory. If the per-holder limit or the total limit is still exceeded, the largest connection
-of the holder with the highest usage is closed.
+A connection's memory usage is the sum of its unread bytes, the bytes retained by its handlers, and
+a fixed overhead per connection and per call. If a client sends faster than the handlers read, TCP
+backpressure slows it down. If a memory limit is still exceeded, the holder with the highest usage
+loses its largest connection.
 """
 
 from __future__ import annotations
@@ -30,14 +29,17 @@ from decentra.runtime.transport.listener import Connection
 
 T = TypeVar("T")
 
-MAX_HOLDER_BYTES = MAX_BATCH_BYTES + (8 << 20)  # The largest buffered item is a peer's log.
-# The total memory limit is COMMON_BYTES plus PLACE_BYTES for each peer slot in the run.
+# The memory limit per holder. It must fit the largest upload that is buffered in memory, which is a
+# peer's copy of the run log.
+MAX_HOLDER_BYTES = MAX_BATCH_BYTES + (8 << 20)
+# The total memory limit is COMMON_BYTES plus PLACE_BYTES * max_peers.
 COMMON_BYTES = 64 << 20
 PLACE_BYTES = 3 << 20
-READ_AHEAD_BYTES = 1 << 20
-# A connection that exceeds READ_AHEAD_BYTES is still read at this interval, because a single
-# message may be larger than that limit.
+READ_AHEAD_BYTES = 1 << 20  # A connection with more unread bytes than this is paused.
+# A paused connection is still read at this interval. Handlers only consume complete messages, so a
+# message larger than READ_AHEAD_BYTES would otherwise block its connection forever.
 AHEAD_PAUSE_S = timing.RETRY_S / 2
+# Estimated memory overhead per connection and per open call.
 CONNECTION_BYTES = 64 << 10
 CALL_BYTES = 32 << 10
 # Allowance for TLS and HTTP/2 framing and acknowledgements, which handlers never read.
@@ -77,7 +79,7 @@ class CallBudgets:
     """Tracks and limits the memory and event loop time used by all authenticated parties.
 
     Args:
-        max_peers: The number of peer slots in the run.
+        max_peers: The maximum number of peers in the run.
 
     Attributes:
         time: The rate limiter for event loop time.
@@ -117,7 +119,7 @@ class CallBudgets:
             connection.set_paused(False)
 
     def take_back(self, has_budget: Callable[[PeerId], bool]) -> None:
-        """Moves the connections of peers that have lost their slot to the observers' quota."""
+        """Moves peers that no longer qualify for a dedicated quota to their invite's shared one."""
 
         def is_outdated(party: Party) -> bool:
             return party.has_budget and not has_budget(party.peer)
@@ -132,8 +134,8 @@ class CallBudgets:
     def end_revoked(self, revoked: Collection[str]) -> None:
         """Closes all connections of revoked parties, after a short delay for sending the reason.
 
-        gRPC then cancels the handlers of their calls, which releases their memory and their turns
-        in the transfer queues.
+        gRPC then cancels the handlers of their calls, which releases their memory and removes them
+        from the transfer queues.
         """
         for connection, usage in self._usage.items():
             parties = {usage.party, *filter(None, (call.party for call in usage.calls))}
@@ -168,7 +170,8 @@ class CallBudgets:
     def _receive(self, connection: Connection, num_bytes: int) -> None:
         """Accounts for received bytes, and pauses the connection if it is over a limit.
 
-        A throttled party's connection is paused because even calls that it cancels use CPU time.
+        The connection is also paused if its party is over the CPU quota. Throttling the handlers
+        alone is not enough, because gRPC uses CPU time even for calls that are cancelled.
         """
         usage = self._usage.get(connection)
         if usage is None:
@@ -212,7 +215,7 @@ class Call:
         metadata: The call's metadata.
         connection: The underlying connection.
         party: The party that is charged for the call. None for unauthenticated clients, the
-            organiser and the host's storage peer.
+            organiser and the storage peer in the host process.
         budgets: The quotas of all parties.
         held_bytes: The number of bytes that the handler retains in memory for this call.
     """

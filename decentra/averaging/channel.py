@@ -1,7 +1,11 @@
 """Opens a gRPC channel to the averaging service, pinned to the TLS certificate of the run.
 
-The client sends no credentials, token or run id until it has verified that the run key signed the
-fingerprint of the server's certificate.
+The averaging service is the gRPC server on the host that coordinates a run. Its TLS certificate is
+self-signed, and the run key (the organiser's signing key) signs the certificate's fingerprint. The
+client sends no credentials, token or run id until it has verified that signature.
+
+If the host is not directly reachable, the connection is tunnelled through a libp2p relay or an HTTP
+proxy. The code calls such a tunnel a pipe.
 """
 
 from __future__ import annotations
@@ -94,7 +98,7 @@ class PinnedChannel:
     wall: Callable[[], float]
 
     def sign_fresh(self, key: Keypair | None, statement: Any) -> bytes:
-        """Signs a statement with a short expiry on the service's clock, which limits replays."""
+        """Signs a statement with a short expiry (in service time) to limit replay attacks."""
         assert key is not None, "a client without a key can only read"
         expires_at_s = self.wall() + self.clock_offset_s + limits.FRESH_S
         return sign_statement(key, self.run, statement, expires_at_s)
@@ -160,7 +164,8 @@ async def open_channel(
         pipes: Provides connections to relayed addresses.
         proxy_pipes: Provides connections through the HTTP proxy. Used if a proxy is configured and
             the direct connection fails or stalls.
-        term: The latest known term. Hosts that this term's host has replaced are skipped.
+        term: Identifies the newest known host process, like a term in Raft. Hosts from before the
+            latest failover are skipped.
 
     Raises:
         ConfigError: There is no address.
@@ -299,7 +304,7 @@ async def _pin(
         ) from None
     if certificate.tls_fingerprint != fingerprint:
         raise IntegrityError(
-            f"the TLS certificate at {address} is not that of the run's service: "
+            f"the TLS certificate at {address} does not belong to the run's service: "
             "the connection is intercepted"
         )
     if not 0 <= reply.server_time_s <= MAX_TIME_S:

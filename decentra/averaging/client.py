@@ -1,4 +1,16 @@
-"""The gRPC client that peers use to call the averaging service, which coordinates a run."""
+"""The gRPC client that peers use to call the averaging service, which coordinates a run.
+
+The service runs on the host. A peer joins with the token from its invite, receives signed
+credentials, and then opens a long-lived stream (`GrpcSession`) whose first message is a `Hello`.
+Transfers, status queries and admin commands are separate calls.
+
+Terms:
+- manifest: the run's immutable configuration.
+- log: the run's signed, append-only log of updates and membership changes.
+- packet: a serialised, compressed delta or update.
+- blob: a content-addressed file, such as an update or a weight checkpoint.
+- term: as in Raft, the tenure of one host process.
+"""
 
 from __future__ import annotations
 
@@ -167,11 +179,11 @@ class AveragingClient:
     Args:
         addresses: Candidate addresses of the service, as `host:port` or relayed addresses. The
             server must present the run's certificate.
-        trust: Verifies the service and its statements.
+        trust: Verifies the service's certificate and signatures.
         key: This peer's identity. Without it the client cannot join.
         token: The token of the peer's invite.
         credentials: The credentials from an earlier `join`.
-        pipes: Provides connections to relayed addresses. It is closed together with the client.
+        pipes: The tunnels to hosts behind a relay. They are closed together with the client.
         wall: Returns this machine's Unix time.
 
     Attributes:
@@ -220,7 +232,7 @@ class AveragingClient:
             return self._trust.check_manifest(reply.manifest), pinned
 
     async def join(self, role: Role, process: str, name: str) -> None:
-        """Requests admission to the run, and stores the result in `credentials`.
+        """Joins the run, and stores the issued credentials in `credentials`.
 
         Args:
             role: The requested role.
@@ -258,8 +270,8 @@ class AveragingClient:
     async def connect(self, hello: Hello) -> GrpcSession:
         """Opens the peer's stream, and returns once the service has accepted the hello.
 
-        The client rejoins if necessary, because a restarted or new host may have no record of the
-        peer's admission.
+        The client rejoins if necessary, because a restarted or new host may have no record of this
+        peer.
         """
         try:
             return await self._open_session(hello)
@@ -358,8 +370,8 @@ class AveragingClient:
         host that has disconnected.
 
         Args:
-            run_key: Signs the command.
-            kind: The name of the command; see `Service.command`.
+            run_key: The organiser's key, which signs the command.
+            kind: The name of the command, such as "stop" or "revoke".
             argument: The command's argument, such as the peer to revoke.
         """
         async with self._shared_channel() as pinned:

@@ -1,5 +1,8 @@
 """Maps decentra's exceptions to and from gRPC errors. No other module inspects status codes.
 
+The averaging service is the gRPC server on the host that coordinates a run. This module propagates
+its exceptions to its clients.
+
 The server aborts a failed call with the exception's message, and puts the exception's class name in
 the trailing metadata. The client then raises an exception of the same class.
 """
@@ -18,7 +21,7 @@ from decentra.errors import DecentraError, RejectedPayload, Unreachable, without
 
 MAX_DETAIL_CHARS = 1000
 ERROR_KEY = "decentra-error"  # the name of the exception's class
-REASON_KEY = "decentra-reason"  # `RejectedPayload.reason`
+REASON_KEY = "decentra-reason"  # the category of a `RejectedPayload`, such as "size"
 
 
 @asynccontextmanager

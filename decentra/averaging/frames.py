@@ -1,7 +1,8 @@
 """Serialises and parses the frames exchanged between peers and the averaging service.
 
-A frame contains messages in canonical JSON, and log entries that are each prefixed with their
-signature. This module performs no I/O.
+The averaging service is the gRPC server on the host that coordinates a run. A frame is one gRPC
+message. It batches protocol messages, which are encoded as canonical JSON, and signed entries of
+the run log (the append-only record of updates and membership changes). This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ def pack_frames(
     """Packs messages into as few serialised frames as possible. Always yields at least one.
 
     Args:
-        messages: Tagged messages. The entries of a `SignedEntries` may span several frames.
+        messages: The protocol messages. A batch of log entries (`SignedEntries`) may be split
+            across frames.
         max_bytes: The limit on a frame's content. A larger message gets a frame of its own.
     """
     frame = pb.Frame()

@@ -1,4 +1,12 @@
-"""The averaging service's queue of outgoing messages for one peer."""
+"""The averaging service's queue of outgoing messages for one peer.
+
+The service is the run's coordinator on the host. It streams five kinds of message to a peer:
+- log entries: signed records of updates and membership changes.
+- views (`SwarmView`): the status of the run and its peers, in full or as an incremental change.
+- plans (`Plan`): which peers aggregate the deltas, and which trainers may currently send them.
+- shard grants (`ShardGrant`): the parts of the public dataset assigned to the peer.
+- rejections (`Rejected`): the reason why a message from the peer was rejected.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +22,7 @@ from decentra.protocol.shards import ShardGrant
 # Limit on queued log entries, excluding those the peer missed before it connected.
 MAX_WAITING_BYTES = 2 * log.MAX_ENTRY_BYTES
 MAX_WAITING_VIEWS = 64  # Beyond this limit, the views are merged into one.
-MAX_QUEUED_FRAMES = 4  # Slots per peer in the service's job queue.
+MAX_QUEUED_FRAMES = 4  # Maximum number of unprocessed incoming frames (message batches) per peer.
 
 StateMessage = Rejected | SwarmView | Plan | ShardGrant
 ServiceMessage = log.SignedEntries | StateMessage
@@ -27,12 +35,11 @@ class Mailbox:
     delivered.
 
     Attributes:
-        peer: The receiver.
+        peer: The id of the receiving peer.
         process: The id of the peer process that opened the stream.
         is_closed: Whether the stream will close once the queued messages have been sent.
         reason: The reason why the service closed the stream. Empty if the peer may reconnect.
-        places: A semaphore that limits how many of the peer's frames can be in the service's job
-            queue.
+        places: A semaphore that enforces `MAX_QUEUED_FRAMES`.
     """
 
     def __init__(self, peer: PeerId, process: str, missed: Sequence[bytes] = ()) -> None:
@@ -65,7 +72,7 @@ class Mailbox:
         self._wake.set()
 
     def put(self, message: StateMessage) -> None:
-        """Adds a message, which may replace an older one."""
+        """Adds a message. It may replace or be merged with a queued message of the same type."""
         if self.is_closed:
             return
         match message:

@@ -1,7 +1,14 @@
 """Executes the organiser's admin commands: parses their arguments and formats the responses.
 
-The code calls an admin command an "order". The server verifies the organiser's signature before a
-command reaches this module.
+This module is part of the averaging service, the run's coordinator on the host. The gRPC server has
+already verified the organiser's signature on each command. A command takes effect as an entry in
+the run log, the signed record of updates and membership changes.
+
+Terms:
+- order: an admin command.
+- stage: a phase of a run with its own training budget, learning rate and dataset.
+- roster: the trainers that each round of a synchronous run waits for.
+- excuse: to let rounds continue without a trainer until it reconnects.
 """
 
 from __future__ import annotations
@@ -33,7 +40,7 @@ class OrderHandler:
     Attributes:
         state: The state of the run. This class does not modify it directly.
         submit: Submits a command to the coordinator, and returns once its log entries are on disk.
-        rollbacks: Finds the weights for a rollback.
+        rollbacks: Restores the weights of earlier rounds.
         trust: Verifies the organiser's signature on a stage.
     """
 
@@ -43,7 +50,7 @@ class OrderHandler:
     trust: TrustChain
 
     async def carry_out(self, kind: str, argument: str) -> str:
-        """Executes an admin command. See `Service.command`."""
+        """Executes a command and returns the response. Raises `Refused` if it is invalid."""
         match kind:
             case "stop":
                 return await self._stop(argument)
@@ -159,7 +166,7 @@ class OrderHandler:
         return f"the deltas of {trainer} are exempt from relative clipping from now on"
 
     def _find_trainer(self, name: str) -> str:
-        """Returns a trainer's name as it is spelled in the log, or raises `Refused` if unknown.
+        """Returns a trainer's canonical name, or raises `Refused` if there is no such trainer.
 
         In a synchronous run, this includes invited trainers that have not joined yet.
         """
@@ -251,7 +258,8 @@ class OrderHandler:
 
     def _find_peer(self, subject: Subject) -> PeerId:
         if subject.kind is SubjectKind.ID and is_peer_id(subject.value):
-            # The peer may be an observer, and observers are not recorded.
+            # Accept an unknown id. It may belong to an observer (a read-only client), and observers
+            # are not listed as members.
             return PeerId(subject.value)
         names = {member.peer: member.name for member in self.state.members.values()}
         try:
@@ -282,7 +290,8 @@ class OrderHandler:
 def encode_stage_order(staged: log.Staged) -> str:
     """Returns the argument of the "stage" command.
 
-    It uses Base64, which fits a larger plan into the size limit than the hex encoding used in JSON.
+    The signature and the stage's settings are Base64-encoded. Commands have a size limit, and
+    Base64 is more compact than the hex encoding that other messages use for bytes.
     """
     return base64.b64encode(staged.signature + staged.plan).decode()
 

@@ -1,9 +1,12 @@
 """Tunnels connections to the averaging service through an HTTP proxy.
 
+The averaging service is the gRPC server on the host that coordinates a run. A client that can only
+reach it through a proxy connects as follows:
+
     gRPC client -> Unix socket -> the proxy's tunnel -> the service
 
-gRPC's built-in proxy support is disabled, because it never tries a direct connection and cannot
-fetch the certificate that the client needs to pin.
+gRPC's built-in proxy support is disabled for two reasons. It never tries a direct connection, and
+it cannot fetch the server's self-signed certificate, which the client must pin.
 """
 
 from __future__ import annotations
@@ -20,10 +23,10 @@ from decentra.runtime.transport.unix_sockets import UnixForwarder
 
 
 def proxied_addresses(addresses: Sequence[str]) -> list[str]:
-    """Returns the service addresses that HTTPS_PROXY and NO_PROXY assign to the proxy.
+    """Returns the addresses that should use the proxy, according to HTTPS_PROXY and NO_PROXY.
 
-    Relayed addresses are listed first. They fail immediately, and their error is the most useful
-    one to report if all addresses fail.
+    Addresses of libp2p relays cannot be used through a proxy, but are listed first. Trying them
+    takes no time, and if all addresses fail, the user sees the first error, which explains this.
     """
     if not has_proxy():
         return []

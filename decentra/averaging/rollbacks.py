@@ -1,4 +1,10 @@
-"""Prepares a rollback by finding the target round's files and reconstructing its weights."""
+"""Prepares a rollback by finding the target round's files and reconstructing its weights.
+
+The host can rebuild an earlier round from a checkpoint and the updates that followed it. A
+`RestorePoint` identifies such a round, and a `RoundIndex` lists the required files. The files
+belong to the storage peer, the part of the host process that stores and serves weights. The
+rollback takes effect once its entry is appended to the run log, which all peers replay.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +29,8 @@ class RollbackOrder:
 
     Attributes:
         round: The round to roll back to.
-        weights: The `RestorePoint.weights` that the organiser expects, if any.
-        lr_factor: See `log.Rollback`.
+        weights: The expected digest of that round's weights. None skips the check.
+        lr_factor: The new learning rate multiplier. None leaves it unchanged.
     """
 
     round: Count
@@ -68,8 +74,8 @@ class Rollbacks:
     def restore_points(self) -> list[RestorePoint]:
         """Returns the earlier rounds that the host can reconstruct, oldest first."""
         historic = map(self.kept.history.point_of, range(self.kept.first_missing_round()))
-        # The storage peer's files are listed last so that they take precedence, because they are
-        # faster to restore from.
+        # If both sources have a round, the later one wins. Prefer the storage peer's files, which
+        # are faster to restore than replaying all updates from the initial weights.
         valid = filter(self.state.has_round, (*historic, *self._stored_rounds()))
         by_round = {point.round: point for point in valid}
         by_round.pop(self.state.num_rounds, None)

@@ -1,5 +1,7 @@
 """Method definitions, options and metadata keys shared by the gRPC client and server.
 
+The server is the averaging service, which coordinates a run on the host.
+
 Calls carry raw bytes, which `transport.protobuf` parses. This way, untrusted input is validated in
 one place, and signatures cover exactly the bytes that were sent.
 """
@@ -30,8 +32,8 @@ PROTOCOL_KEY = "decentra-protocol"
 CREDENTIALS_KEY = "decentra-credentials-bin"
 TOKEN_KEY = "decentra-token-bin"
 OWNERSHIP_KEY = "decentra-ownership-bin"
-# The server sends this key when the peer may write its hello. If the peer were refused in the
-# middle of a write, it would see only a broken stream and not the reason.
+# The server sends this key once it has accepted a stream, and the client waits for it before
+# writing. If the server rejected a stream during a write, the client would not see the reason.
 OPEN_KEY = "decentra-open"
 
 KEEPALIVE_MS = 30_000
@@ -42,14 +44,14 @@ MAX_STREAMS_PER_CONNECTION = 64
 WINDOW_BYTES = 16 << 20
 MAX_STRANGERS = 256  # Maximum number of unauthenticated connections.
 # Once this many calls are waiting for a handler, gRPC cancels new ones, including calls from peers.
-# The limit covers all calls from the maximum number of unauthenticated connections, plus the same
-# number from connections that have closed.
+# The limit is twice the number of calls that unauthenticated connections can have open, which
+# leaves room for pending calls from closed connections.
 MAX_PENDING_CALLS = 2 * MAX_STRANGERS * MAX_STREAMS_PER_CONNECTION
 
 # Both sides limit the size of messages and metadata, and detect dead connections.
 _COMMON_OPTIONS = [
-    # The send limit is higher, so that it is the receiver that rejects an oversized message and
-    # reports the reason.
+    # The send limit exceeds the receive limit, so that the receiver rejects an oversized message
+    # and reports the reason.
     ("grpc.max_send_message_length", 2 * limits.MAX_SERVICE_MESSAGE_BYTES),
     ("grpc.max_metadata_size", limits.MAX_METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", limits.MAX_METADATA_BYTES),
@@ -122,9 +124,9 @@ class Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
 def with_signer(statement: bytes, signer: bytes) -> bytes:
     """Returns a signed statement with its signer's public key replaced by `signer`.
 
-    The service omits the run's public key from responses to unauthenticated clients, because the
-    key that encrypts the peers' DHT records is derived from it (see `gossip.records`). The client
-    restores the public key from its invite.
+    Anyone who knows the run's public key can decrypt the peers' DHT records (see `gossip.records`).
+    The service therefore strips that key from responses to unauthenticated clients, and an invited
+    client restores it from its invite.
 
     Raises:
         RejectedPayload: The bytes are not a signed statement.
@@ -140,7 +142,7 @@ def metadata_of(credentials: bytes = b"", token: bytes = b"", ownership: bytes =
     Args:
         credentials: The caller's credentials.
         token: The token of the caller's invite.
-        ownership: The caller's signed `Ownership` statement.
+        ownership: Signed proof that the caller holds the private key for its credentials.
     """
     metadata: list[tuple[str, str | bytes]] = [(PROTOCOL_KEY, str(PROTOCOL_VERSION))]
     if credentials:

@@ -1,4 +1,17 @@
-"""The averaging service's gRPC server. It authenticates and parses calls for `Service`."""
+"""The averaging service's gRPC server. It authenticates and parses calls for `Service`.
+
+The averaging service is the run's coordinator on the host. This module is its transport layer. It
+serves peers, the organiser, and readers (read-only clients such as `decentra status`).
+
+Terms:
+- run key: the organiser's signing key.
+- manifest: the run's immutable configuration.
+- log: the run's signed, append-only log of updates and membership changes.
+- admission: the signed credential that a peer receives when it joins.
+- frame: one gRPC message, which carries protocol messages or a chunk of data.
+- packet: a serialised, compressed delta or update.
+- blob: a content-addressed file, such as an update or a weight checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -67,10 +80,10 @@ from decentra.runtime.transport.turn_queue import TurnQueue
 
 MAX_LOGGED_ANSWER_CHARS = 1000
 MAX_MALFORMED_FRAMES = 20  # Per stream. The stream is closed when it reaches this limit.
-# Per peer: one packet upload and one log upload, each on the current connection and on a broken
-# one.
+# Concurrent uploads per peer. A peer uploads packets and its log at the same time, and after a
+# reconnect both uploads may also still be open on the old connection.
 MAX_UPLOADS = 4
-# A page of the log ends at either limit.
+# The log is read in pages, which are limited both in entries and in bytes.
 ENTRIES_PER_PAGE = 256
 PAGE_BYTES = 512 << 10
 
@@ -81,13 +94,13 @@ StreamingHandler = Callable[[Call], Coroutine[Any, Any, bytes | None]]
 
 @dataclass(frozen=True)
 class ServiceIdentity:
-    """The keys and statements with which a service proves that it belongs to a run.
+    """The keys and certificates that authenticate a run's service.
 
     Attributes:
-        chain: Verifies the run's statements.
+        chain: Verifies signatures against the run key.
         signed_manifest: The manifest, signed by the run key.
-        signed_certificate: The statement, signed by the run key, that certifies the two keys below.
-        service_key: Signs admissions and the log.
+        signed_certificate: The certificate for the two keys below, signed by the run key.
+        service_key: Signs the peers' credentials and the log.
         tls: The key and the certificate for TLS.
     """
 
@@ -198,7 +211,7 @@ class AveragingServer:
         if self._handler_tasks:
             await asyncio.wait(self._handler_tasks, timeout=timing.RETRY_S)
 
-    # ---------------------------------------------------------------- dispatch
+    # ---------------------------------------------------------------- Dispatch
 
     def _handlers(self) -> rpc.Handlers:
         by_method = {
@@ -223,7 +236,8 @@ class AveragingServer:
     def _reading(self, handler: ReadingHandler) -> Any:
         """Wraps a handler that streams information about the run to a reader.
 
-        Readers are served through a `TurnQueue`, so a response is in memory only during its turn.
+        Readers wait in a queue. To bound memory, a response is built only when its reader is
+        served.
         """
 
         async def answer(call: Call) -> None:
@@ -264,7 +278,7 @@ class AveragingServer:
         for frame in self._frame_cache.frames_of(messages):
             await call.write(frame)
 
-    # ---------------------------------------------------------------- calls with one reply
+    # ---------------------------------------------------------------- Unary calls
 
     async def _describe(self, _request: bytes, call: Call) -> Message:
         reply = pb.DescribeReply(
@@ -294,9 +308,9 @@ class AveragingServer:
     def _applicant(self, peer: PeerId, join: Join, credentials: bytes) -> Applicant:
         """Verifies a joining peer's credentials or invite token, and returns its `Applicant`.
 
-        An existing member does not need a valid invite. Neither does a peer that this service
-        admitted in log entries that have since been lost. Admissions issued by a replaced host
-        grant no rights.
+        An existing member does not need a valid invite. Credentials from this service also suffice,
+        even if the log has lost the record of that join. Credentials from a replaced host grant no
+        rights.
         """
         applicant = Applicant(peer, join.role, join.process, join.name)
         if peer in self.service.coordinator.state.members:
@@ -339,7 +353,7 @@ class AveragingServer:
         )
         return pb.CommandReply(answer=answer)
 
-    # ---------------------------------------------------------------- large transfers
+    # ---------------------------------------------------------------- Uploads and downloads
 
     async def _get_blob(self, call: Call) -> None:
         admission = self._access.check_peer(call.metadata)
@@ -394,7 +408,7 @@ class AveragingServer:
             call.hold(sum(request.sizes))
             await self.service.take_log([await turn.receive(read, size) for size in request.sizes])
 
-    # ---------------------------------------------------------------- calls that read the run
+    # ---------------------------------------------------------------- Read-only calls
 
     async def _read_log(self, data: bytes) -> AsyncIterator[list[Any]]:
         request = parse(pb.LogRequest, data)
@@ -428,7 +442,7 @@ class AveragingServer:
     async def _read_progress(self, _request: bytes) -> AsyncIterator[list[Any]]:
         yield list(self._evaluations.read())
 
-    # ---------------------------------------------------------------- a peer's streams
+    # ---------------------------------------------------------------- Peer streams
 
     async def _connect(self, call: Call) -> None:
         admission = self._trust.check_credentials(call.metadata.get(rpc.CREDENTIALS_KEY, b""))
@@ -465,7 +479,7 @@ class AveragingServer:
     async def _receive_frames(self, mailbox: Mailbox, call: Call) -> None:
         """Reads a peer's frames and passes their messages to the service.
 
-        While the peer's queue slots are full, no frames are read and gRPC applies backpressure.
+        Reading pauses while the peer has too many unprocessed frames, so gRPC applies backpressure.
         """
         num_malformed = 0
         while (frame := await call.read()) is not None:
@@ -532,7 +546,8 @@ async def _read_only_request(call: Call) -> bytes:
 def _parse_request(data: bytes, admission: Admission, requests: dict[str, type[Any]]) -> Any:
     """Parses a transfer request, with a higher size limit for trusted peers.
 
-    Only a reducer sends large requests, because it lists the deltas in each update.
+    Only trusted peers may aggregate deltas. Their requests are large because they list all deltas
+    that went into each update.
     """
     max_bytes = limits.MAX_MESSAGE_BYTES if admission.rights.is_trusted else limits.MAX_FRAME_BYTES
     frame = parse(pb.Frame, data, max_bytes=max_bytes)

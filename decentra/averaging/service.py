@@ -1,12 +1,19 @@
-"""The averaging service, which runs the coordinator state machine and executes its effects.
+"""The averaging service, which coordinates a run on the host and writes the run log.
 
-All state changes go through one queue. `Service.run` takes a batch of jobs from the queue, runs
-them on the coordinator, and writes the new log entries to disk in one transaction. Only then does
-it send the entries to peers and respond to the callers. Each peer has only a few slots in the
-queue, so a batch can include all queued jobs, and an admin command is always processed in the next
-batch.
+The decisions are made by `Coordinator`, a state machine that returns effects: log entries to write
+and messages to send. All calls to it go through one job queue. `Service.run` takes a batch of jobs,
+runs them, and writes the new entries to disk in one transaction. Only then does it broadcast the
+entries and respond to the callers. Each peer may queue only a few jobs, so a batch can drain the
+whole queue, and peers cannot starve admin commands. This module does not use gRPC or handle
+tensors.
 
-This module does not use gRPC or handle tensors.
+Terms:
+- run log: the signed, append-only log of updates and membership changes. Peers keep copies.
+- snapshot: a log entry that contains the complete run state.
+- term: as in Raft, the tenure of one host process.
+- storage peer: the part of the host process that stores and serves weights.
+- mailbox: the queue of outgoing messages for one peer.
+- shard: a part of the public dataset that is assigned to one trainer.
 """
 
 from __future__ import annotations
@@ -60,21 +67,22 @@ from decentra.storage.kept_rounds import KeptRounds
 from decentra.storage.log_store import LogStore, entries_before
 from decentra.storage.round_history import read_history
 
-# Rate limit on the log bytes written for all peers combined. Including snapshots and storage
-# overhead, this is 20 MB per day. A merged delta resets its peer's usage. Joins with an invite are
-# not charged, because the invite's number of uses already limits them.
+# Peers can cause log entries, for example by changing their experts. This rate limit, shared by all
+# peers, keeps them from filling the disk: it allows 20 MB per day, including snapshots and storage
+# overhead. A peer's usage is reset whenever one of its deltas is merged. Joins with an invite are
+# exempt, because an invite has a limited number of uses.
 LOG_BYTES_PER_S = 100.0
-# Burst allowance per peer. In an open run, it is also the allowance for joins per peer slot.
+# Burst allowance per peer. Joins without an invite share a burst allowance of max_peers times this.
 FREE_LOG_BYTES = 2048.0
-JOIN_BYTES = 1024.0  # Approximate log size of a peer's admission and first expert assignment.
+JOIN_BYTES = 1024.0  # Approximate size of the log entries for a new peer and its experts.
 ENTRY_OVERHEAD_BYTES = 200  # The entry's signature and the hash of the previous entry.
 # Shard assignments have a separate rate limit, because a trainer may need hundreds of them for a
 # single delta.
 DEAL_BYTES_PER_S = 40.0
 FREE_DEAL_BYTES = 256e3
 NUM_VERIFIED_AT_ONCE = 64  # Log entries to verify before yielding to the event loop.
-# Delay per receiver after a broadcast, so that jobs arriving in the meantime are batched into the
-# next broadcast.
+# After a broadcast, the main loop sleeps this long per receiving peer. Jobs accumulate in the
+# meantime, so larger runs get fewer, larger broadcasts.
 PAUSE_PER_PEER_S = 1e-4
 
 REVOKED = "the organiser revoked this peer"
@@ -136,21 +144,20 @@ class Service:
     Call `recover` first, then run `run` as a long-lived task.
 
     Attributes:
-        manifest: The run's manifest.
+        manifest: The run's immutable configuration.
         trust: Verifies the run's signed statements. The service keeps its revocation list up to
             date.
-        certificate: The statement, signed by the run key, that certifies `key`.
+        certificate: The certificate for `key`, signed with the organiser's run key.
         key: Signs the log.
         store: Stores the log.
-        blobs: The blob store of the host's storage peer.
+        blobs: The storage peer's content-addressed store of weights and updates.
         events: Receives user-facing events.
         compute: Runs a blocking function outside the event loop.
         wall_clock: Returns Unix time.
         host: The id of the host's storage peer.
         host_peer: A future for the host's storage peer, which starts more slowly than the service.
         signed_log: The log entries that have been written to disk.
-        kept: Pins the files needed to reconstruct each round of a synchronous run from the initial
-            weights.
+        kept: Retains the files needed to rebuild past rounds of a synchronous run.
         coordinator: The state machine. Other code may read it, but only the service modifies it.
         blocked_reason: A user-facing explanation of why the log is not writable. Empty if it is
             writable.
@@ -184,7 +191,7 @@ class Service:
     _queue: asyncio.Queue[_Job] = field(init=False, default_factory=asyncio.Queue)
     _ticked_at: float = field(init=False, default=-1.0)
     _published_plan: Plan | None = field(init=False, default=None)
-    # A peer's log that supersedes this term.
+    # A log with a later term, received from a peer. If set, the service shuts down.
     _later_log: Sequence[bytes] = field(init=False, default=())
 
     def recover(self, now: float) -> None:
@@ -227,7 +234,7 @@ class Service:
         if self.signed_log.state.term.host > self.trust.check_certificate(self.certificate).host:
             raise Superseded(REPLACED)
 
-    # ------------------------------------------------------------ main loop
+    # ------------------------------------------------------------ Main loop
 
     async def run(self) -> None:
         """Begins a term and processes the job queue until cancelled.
@@ -259,7 +266,7 @@ class Service:
         self.blocked_reason = ""
         start = next_number(self.signed_log.state.term.start, self.wall_clock())
         host = self.trust.check_certificate(self.certificate).host
-        # Peers only discover a new host now, through gossip.
+        # After a failover, peers learn the new host's address through gossip. Wait longer for them.
         if host != self.signed_log.state.term.host:
             self._barrier.postpone(_now() + timing.GOSSIP_S)
         term = Term(*host, start, os.urandom(8).hex())
@@ -328,7 +335,7 @@ class Service:
     def _charge_entries(self, payer: str, effects: Sequence[Effect], now: float) -> None:
         """Charges a peer for the log entries in `effects`.
 
-        Snapshots are not charged, because each one replaces the next periodic snapshot.
+        Snapshots are free: an early snapshot postpones the next periodic one.
         """
         for effect in effects:
             if isinstance(effect, Write) and not isinstance(effect.entry, log.Snapshot):
@@ -392,7 +399,7 @@ class Service:
             mailbox.put(message)
 
     def _broadcast(self, signed_entries: Sequence[bytes]) -> int:
-        """Broadcasts new entries, plan changes and peer changes. Returns the receiver count."""
+        """Broadcasts new entries, the aggregation plan and peer changes. Returns the peer count."""
         messages: list[StateMessage] = []
         if self.coordinator.plan != self._published_plan:
             self._published_plan = self.coordinator.plan
@@ -408,10 +415,10 @@ class Service:
                 mailbox.put(message)
         return len(self._mailboxes)
 
-    # ------------------------------------------------------------ peers
+    # ------------------------------------------------------------ Peer connections
 
     def has_budget(self, peer: PeerId) -> bool:
-        """See `Membership.has_budget`."""
+        """Returns whether the peer has a dedicated memory and CPU quota."""
         return self.coordinator.membership.has_budget(peer, _now())
 
     def check_join(self, applicant: Applicant) -> None:
@@ -432,8 +439,8 @@ class Service:
         """
         members = self.coordinator.state.members
         is_newcomer = applicant.role is not Role.OBSERVER and applicant.peer not in members
-        # Skip the queue if there is nothing to write, so that neither a restart nor a full disk
-        # delays the response.
+        # The queue stalls during startup and while the disk is full. Bypass it if the join needs no
+        # log entry.
         if is_newcomer or admit(self.coordinator.membership, applicant, _now()) is not None:
             if 2 * self.signed_log.snapshot_bytes > log.MAX_ENTRY_BYTES:
                 raise Refused(f"the run is full: its log has no room beyond {len(members)} members")
@@ -455,7 +462,7 @@ class Service:
         return effects
 
     def _claim_place_for(self, address: str, peer: PeerId, now: float) -> None:
-        """Claims a slot for an uninvited peer. Each address may use at most half of the slots."""
+        """Reserves one of `max_peers` slots for an uninvited peer, at most half per IP address."""
         others = self.coordinator.membership.occupants(now, with_expected=True) - {peer}
         self._addresses = {each: self._addresses[each] for each in others & self._addresses.keys()}
         num_taken = list(self._addresses.values()).count(address)
@@ -474,7 +481,7 @@ class Service:
         Args:
             hello: The first message on the stream.
             charge: A callback that charges the caller for the CPU time used.
-            address: See `join`.
+            address: The caller's IP address, which is used to limit peers without an invite.
 
         Returns:
             The mailbox that receives all messages for the peer until `detach` is called.
@@ -491,8 +498,8 @@ class Service:
             raise LogBehind("the host is missing log entries that this peer has")
         self._barrier.arrive(hello.peer, _now())
         try:
-            # Limit the wait, because the peer may receive a newer log through gossip in the
-            # meantime and can only report it in its next hello.
+            # Time out so that the peer reconnects. It may have received a newer log through gossip
+            # while waiting, and can only report that in a new hello.
             async with asyncio.timeout(timing.FLUSH_S):
                 await self._has_begun.wait()
                 if hello.peer != self.host:
@@ -504,7 +511,7 @@ class Service:
         self._close_mailbox(hello.peer, "")  # the new stream takes over
         job = _Job(partial(self._greet, hello, address), partial(self._welcome, hello))
         if not self.coordinator.membership.is_expected(hello.peer, _now()):
-            # A new peer's first expert assignment is counted as part of its join.
+            # Expected peers are exempt: a new peer's first expert assignment is part of its join.
             job.payer = hello.peer
         job.charge = charge
         mailbox: Mailbox = await self._submit(job)
@@ -520,7 +527,8 @@ class Service:
     def _check_log_share(self, peer: PeerId, now: float) -> None:
         """Raises `HostBusy` if the peer has exceeded its rate limit for log entries.
 
-        The limit is needed because a peer can redeclare its rows and experts on each new stream.
+        On each reconnect, a peer can change its dataset size or its experts, and every change is
+        logged.
         """
         if self._log_allowance.must_wait(peer, now):
             raise HostBusy("this peer has changed its rows or its experts too often; try again")
@@ -622,8 +630,9 @@ class Service:
     def _missed_by(self, hello: Hello) -> Sequence[bytes]:
         """Returns the log entries that a connecting peer needs.
 
-        A new peer only needs the entries from the latest snapshot on, unless it can compute the
-        initial weights locally.
+        A new peer normally starts from the latest snapshot. If the run trains a new adapter, the
+        peer also gets earlier entries, because it can compute the initial weights and replay
+        updates.
         """
         if hello.position.number or self.manifest.model.has_new_adapter:
             return self.signed_log.entries_after(hello.position)
@@ -634,14 +643,14 @@ class Service:
         if mailbox is not None:
             mailbox.close(reason)
 
-    # ------------------------------------------------------------ readers
+    # ------------------------------------------------------------ Read-only queries
 
     def status(self, *, with_counters: bool = True) -> tuple[SwarmView, Diagnostics]:
-        """Returns the status that readers receive along with `signed_log`. It contains no invite.
+        """Returns the status for read-only clients. It never contains an invite.
 
         Args:
-            with_counters: Whether to include values that peers report about themselves. `pull`
-                omits them so that a peer cannot make it fail.
+            with_counters: Whether to include the peers' self-reported values. They are untrusted,
+                so `decentra pull` omits them to keep a malicious peer from breaking the download.
         """
         coordinator = self.coordinator
         swarm = coordinator.views.complete()
@@ -659,17 +668,17 @@ class Service:
         return swarm, diagnostics
 
     async def read_entries(self, after: int, limit: int, max_bytes: int) -> list[bytes]:
-        """See `LogStore.read`."""
+        """Returns up to `limit` log entries after number `after`, stopping at `max_bytes`."""
         return list(await self.compute(self.store.read, after, limit, max_bytes))
 
-    # ------------------------------------------------------------ the organiser
+    # ------------------------------------------------------------ Admin commands
 
     async def command(self, kind: str, argument: str) -> str:
         """Executes an admin command from the organiser.
 
         Args:
             kind: A command name that `OrderHandler.carry_out` supports, such as "stop".
-            argument: Depends on the kind, such as a reason or a `names.Subject`.
+            argument: The command's argument, such as the reason for stopping or the peer to revoke.
 
         Returns:
             A description of the result, or `RestorePoints` as JSON for "restore-points".

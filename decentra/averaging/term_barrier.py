@@ -1,11 +1,12 @@
-"""Delays the start of a host's term until its peers have reconnected.
+"""Makes a starting host wait for its peers to reconnect before it writes to the run log.
 
-A term is the period during which one host process writes the run's log. The host may have been
-restored from an old backup or from the state of a peer that was behind, so it waits and then starts
-the term from the newest log it has received.
+The run log records all updates, and every peer keeps a copy. As in Raft, a term is the period
+during which one host process writes the log. A starting host may have an outdated log, for example
+if it was restored from a backup. It therefore waits for the recently active peers, and starts its
+term from the newest copy.
 
-The barrier also prevents a round from being merged with only the first peer to reconnect. After a
-take-over, the host accepts no peer until the others have had time to discover it.
+The barrier also keeps the first peer that reconnects from completing a round alone. After a
+failover to a new host, the wait is extended so that all peers can discover the new address.
 """
 
 from __future__ import annotations
@@ -18,16 +19,18 @@ from decentra.ids import PeerId
 from decentra.protocol import timing
 from decentra.protocol.run_state import RunState
 
-NUM_RECENT_COMMITS = 4  # Per fragment. The barrier waits for the senders of these commits.
+# A peer is recently active if it contributed to one of the last NUM_RECENT_COMMITS * num_fragments
+# commits. A commit is a log entry with updates, and a fragment is a group of parameters.
+NUM_RECENT_COMMITS = 4
 
 
 class TermBarrier:
-    """A barrier that waits for the host's storage peer and recent delta senders, with a timeout.
+    """Waits for the host's storage peer and the recently active peers, with a timeout.
 
     Args:
-        host: The id of the host's storage peer. The timeout starts only when this peer connects,
-            because other peers may need it to reach the service, and it can take arbitrarily long
-            to load its weights.
+        host: The id of the storage peer, the part of the host process that serves the weights. The
+            timeout starts only when this peer connects. It can take arbitrarily long to load the
+            weights, and until then some peers may be unable to reach the host.
     """
 
     def __init__(self, host: PeerId) -> None:
@@ -64,7 +67,8 @@ class TermBarrier:
         self._deadline = max(self._deadline, now + timing.TERM_WAIT_S)
 
     def _are_all_back(self) -> bool:
-        # A backup taken before any peer joined lists no peers, so wait for at least one.
+        # The log may come from a backup that predates all joins. Wait for at least one remote peer,
+        # which may have a newer log.
         if self._awaited == {self._host}:
             return self._awaited < self._arrived
         return self._awaited <= self._arrived

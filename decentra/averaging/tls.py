@@ -1,7 +1,8 @@
 """Creates the averaging service's self-signed TLS certificate, and fetches it for a client.
 
-No certificate authority is involved. Clients trust the certificate because the run key has signed
-its fingerprint (see `channel`).
+The averaging service is the gRPC server on the host that coordinates a run. No certificate
+authority is involved. Clients trust the certificate because the organiser has signed its
+fingerprint with the run key (see `channel`).
 """
 
 from __future__ import annotations
@@ -114,7 +115,7 @@ async def fetch_certificate(address: str, timeout_s: float, pipe: Path | None = 
     """
     # The default context would load all of the system's CA certificates.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # The caller verifies the fingerprint later, once it has the run key's signature over it.
+    # Verification happens later, when the caller receives the signed fingerprint.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
