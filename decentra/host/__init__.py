@@ -1,1 +1,5 @@
-"""The host process of a run: averaging service, bootstrap node, storage peer and status page."""
+"""The host process of a run, and the client for the organiser's admin commands.
+
+The host runs the averaging service (the run's coordinator), a DHT bootstrap node, a storage peer
+that serves the weights, and a status page.
+"""

@@ -1,4 +1,7 @@
-"""Logs the warnings that `decentra status` shows on the host, as they appear and clear."""
+"""Prints a run's warnings on the host's console when they appear and when they clear.
+
+These are the same warnings that `decentra status` shows.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ class WarningReporter:
             self.update(get_warnings())
 
     def update(self, warnings: Mapping[str, str]) -> None:
-        """Reports changes since the last call, ignoring those that only affect numbers in a text.
+        """Reports new, changed and cleared warnings. A change in numbers alone is ignored.
 
         Args:
             warnings: The text of each active warning, by kind.

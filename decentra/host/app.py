@@ -1,4 +1,15 @@
-"""Runs the host of a run: its averaging service, bootstrap node, storage peer and web page."""
+"""Starts and runs the host process behind `decentra host`.
+
+The process has four components:
+- averaging service: the gRPC server that coordinates rounds and writes the run log, the signed
+  record of updates and membership changes.
+- storage peer: a peer that does not train, but stores and serves the weights.
+- bootstrap node: the DHT node that peers use to discover each other.
+- web page: shows the run's status.
+
+Invites are signed with the run key, the organiser's private key. Without that key, the host still
+runs, but creates no invites.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +77,7 @@ class HostOptions:
         guests: The peers to create invites for.
         page_port: The port of the web page. 0 selects a free port, and None prefers the default
             port.
-        relay: The address of a bootstrap node through which peers can reach this host.
+        relay: The address of a public bootstrap node that relays connections to this host.
     """
 
     address: AddressChoice
@@ -116,8 +127,8 @@ async def run_host(
 ) -> str:
     """Hosts a run until `stop` is set, and returns the reason for stopping.
 
-    The averaging service starts first. The other components depend on libraries that take seconds
-    to import, which should not delay rounds after a restart.
+    The averaging service starts first. The other components take seconds to import, and rounds
+    should resume quickly after a restart.
 
     Args:
         run: The run's directory.
@@ -128,7 +139,7 @@ async def run_host(
 
     Raises:
         ConfigError: The run is hosted already, a port is in use, or a key is missing or wrong.
-        ManifestMismatch: The manifest was edited after the run began.
+        ManifestMismatch: The run's configuration was edited after the run began.
         IntegrityError: The log or the initial weights are damaged.
         Superseded: Another host process has taken over the run.
     """
@@ -312,7 +323,7 @@ async def open_storage_peer(
 async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host: str) -> RunAccess:
     """Issues credentials for the host's storage peer.
 
-    This peer needs no invite, because the service admits it at the start of each term.
+    This peer needs no invite, because the service registers it at every startup.
     """
     from decentra.runs.access import RunAccess
 
@@ -336,8 +347,8 @@ async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host:
 
 
 async def _serve_weights(agent: Agent, running: RunningService, stop: StopRequest) -> None:
-    # Run the agent even if the run is over, because a host that was killed near the end may be
-    # missing the last updates.
+    # Start the storage peer even if the run is over. If the host was killed near the end, it may
+    # still have to fetch the last updates.
     await agent.run()
     while not stop.event.is_set():
         reason = (

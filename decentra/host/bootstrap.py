@@ -1,6 +1,7 @@
-"""Runs a DHT bootstrap node that also acts as a relay.
+"""Runs the standalone DHT bootstrap node behind `decentra bootstrap`.
 
-The node holds no run keys and can serve many runs.
+Peers use the node to discover each other. It also relays connections to machines behind NAT. It
+holds no keys of any run, and can serve many runs at once.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Determines the addresses at which peers reach the host, and warns if their reach is limited."""
+"""Determines the host's addresses, and warns if remote peers cannot reach them.
+
+These addresses go into the invite. The host listens on two ports: one for the averaging service
+(the gRPC server that coordinates the run), and one for its DHT bootstrap node. Behind a home
+router, it requests port forwarding through UPnP. Alternatively, peers can connect through a public
+relay.
+"""
 
 from __future__ import annotations
 
@@ -67,12 +73,12 @@ def choose_address(address: str | None, listen: str | None, *, allows_upnp: bool
 
 @dataclass(frozen=True)
 class Endpoint:
-    """The addresses at which peers can reach the host.
+    """The host's advertised addresses.
 
     Attributes:
         hosts: The host's names or addresses, with the most widely reachable first.
-        services: The `host:port` of the averaging service for each of `hosts`, followed by its
-            relayed address if it has one.
+        services: The service's `host:port` for each of `hosts`, followed by the relay address, if
+            any.
         forwarded_ports: The TCP ports that the router has opened.
         notice: A message for the organiser about the result of port forwarding. May be empty.
         warning: A message that explains which peers cannot use these addresses and how to fix that.
@@ -133,7 +139,8 @@ async def open_endpoint(
         return replace(plain, notice=notice, warning=warning)
     run_optional_task(stack, forwarding.keep_open(), events)
 
-    # Many routers do not support NAT hairpinning, so the local address is listed as well.
+    # Also list the local address. Many routers lack NAT hairpinning, so peers on the same LAN
+    # cannot use the public one.
     public_host = name or forwarding.public_host
     public_service = join_address(public_host, forwarding.public_ports[service_port])
     return Endpoint(

@@ -1,4 +1,8 @@
-"""Maintains UPnP port forwarding on the router while the host is running."""
+"""Maintains UPnP port forwarding on the router while the host is running.
+
+Two TCP ports are forwarded. Peers need the port of the averaging service, the gRPC server that
+coordinates the run. The p2p port, which the host's DHT bootstrap node uses, is optional.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,9 @@ if TYPE_CHECKING:  # The UPnP library is slow to import, and most hosts do not n
 
 OPEN_S = timing.DIAL_S  # Maximum time that the router may delay the host's startup.
 CLOSE_S = timing.DIAL_S
-RENEW_EVERY_S = timing.EXPIRY_S / 10  # A router loses its port mappings when it restarts.
-# The port may already be forwarded to another machine. These offsets are tried in order, so that a
-# restarted host gets the same port.
+RENEW_EVERY_S = timing.EXPIRY_S / 10  # Renewal also restores mappings after a router restart.
+# Offsets to try if the router already forwards the port to another machine. They are fixed rather
+# than random, so that a restarted host gets the same external port.
 PORT_OFFSETS = (0, 10, 20, 30)
 
 
@@ -63,7 +67,7 @@ class PortForwarding:
             p2p_port: The port of the bootstrap node. A run also works if this port is not
                 forwarded.
             name: The public host name or address for the invite, if the user gave one. No port is
-                opened unless it resolves to this router.
+                opened unless the name resolves to this router.
 
         Raises:
             NoPublicAddress: The router has no public address.

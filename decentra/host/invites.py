@@ -1,4 +1,12 @@
-"""Creates the tokens for a host's invites, and describes which peers the run will wait for."""
+"""Creates the tokens for a host's invites, and describes which peers the run will wait for.
+
+A token is the part of an invite that authorises a peer to join. An invite is either named (for one
+specific peer) or unnamed (for a given number of peers).
+
+In a synchronous run, each round waits for all trainers on the roster, including named invitees that
+have not joined yet. An asynchronous run only waits for a minimum number of trainers before its
+first round.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +33,7 @@ class Guests:
         names: The peers' names. Each name gets its own invite for one peer. If empty, a single
             unnamed invite is created.
         uses: The number of peers that the unnamed invite admits.
-        is_trusted: Whether the invited peers may act as reducers, which merge deltas.
+        is_trusted: Whether the invited peers may aggregate other peers' deltas.
 
     Raises:
         ConfigError: A name is malformed or duplicated, or names are combined with `uses` > 1.
@@ -60,7 +68,7 @@ def parse_names(text: str | None) -> tuple[str, ...]:
 
 
 def describe_roster(guests: Guests, state: RunState) -> str:
-    """Describes the peers that the run will wait for with these guests, or returns "" if none."""
+    """Returns a message that lists the peers the run will wait for, or "" if there are none."""
     stop = state.manifest.stop
     if state.is_stopping or (state.may_merge and not state.manifest.is_sync):
         return ""
@@ -121,7 +129,7 @@ def _new_names(guests: Guests, state: RunState) -> list[str]:
 
 
 def host_tokens(guests: Guests, state: RunState) -> Sequence[Token]:
-    """Returns the tokens of a host's invites, which are stable across restarts while usable."""
+    """Returns the host's invite tokens. A valid token keeps its id across restarts."""
     return [_with_stable_id(token, state) for token in guests.tokens()]
 
 

@@ -1,4 +1,9 @@
-"""Sends signed admin commands, such as stop, revoke and rollback, to a run's averaging service."""
+"""Sends signed admin commands, such as stop, revoke and rollback, to a run's averaging service.
+
+This is the organiser's client. The averaging service is the run's coordinator on the host. It
+records each command in the run log, the append-only record of updates and membership changes.
+Commands (`orders` in the code) are signed with the run key, the organiser's private key.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,7 @@ class Organiser:
         self._services = tuple(services)
 
     async def revoke(self, subject: Subject) -> str:
-        """Revokes a peer's admission, or an invite and all admissions that were made with it."""
+        """Revokes a peer's credentials, or an invite and all peers that joined with it."""
         return await self._send("revoke", str(subject))
 
     async def close_invite(self, invite_id: str) -> str:
@@ -81,6 +86,8 @@ class Organiser:
     async def start_stage(self, plan: Callable[[RunState], StageSpec]) -> str:
         """Signs and starts the stage that `plan` returns for the run's current state.
 
+        A stage is a phase of a run with its own training budget, learning rate and dataset.
+
         Raises:
             ConfigError: `plan` raised this error, or the stage is too large.
         """
@@ -93,12 +100,12 @@ class Organiser:
         return await self._send("stage", encode_stage_order(staged))
 
     async def plan_rollback(self, target: int | str, lr_factor: float | None) -> RollbackPlan:
-        """Queries the host and returns a plan for the rollback. See `rollback_plan`.
+        """Returns the target weights of a rollback and a description of the discarded work.
 
         Args:
             target: The round to roll back to, or the peer whose deltas should be discarded. The
                 full log is downloaded only if a peer is given.
-            lr_factor: See `log.Rollback`.
+            lr_factor: The new learning rate multiplier. None leaves it unchanged.
         """
         from decentra.runs.reading.reader import open_reader
 
@@ -111,7 +118,7 @@ class Organiser:
             return plan_rollback((await reader.status()).state, points, target, lr_factor)
 
     async def roll_back(self, plan: RollbackPlan) -> str:
-        """Restores exactly the weights in `plan`. This call has no timeout."""
+        """Rolls the run back to the weights in `plan`. This call has no timeout."""
         return await self._send("rollback", str(plan.order))
 
     async def _restore_points(self) -> Sequence[RestorePoint]:

@@ -1,4 +1,7 @@
-"""Reports the names of peers that join or leave a run, for information only."""
+"""Prints a line on the host's console when a peer connects or disconnects.
+
+The events are purely informational and do not affect the run.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ class PresenceReporter:
     Attributes:
         events: Receives the events. Each includes the peer's name and the resulting number of
             peers.
-        host: The id of the host's storage peer, which is not counted.
+        host: The id of the peer that runs inside the host process. It is not counted.
     """
 
     events: EventSink

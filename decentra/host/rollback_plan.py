@@ -1,4 +1,9 @@
-"""Selects the target weights of a rollback and describes the work it would discard."""
+"""Selects the target weights of a rollback and describes the work it would discard.
+
+`decentra rollback` uses this module on the organiser's side, before it sends the command to the
+host. The host can only restore some earlier rounds, each identified by a `RestorePoint`. The target
+is either a given round, or the last such round before a given peer contributed.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ def plan_rollback(
         state: The state of the run.
         points: The rounds that the host can restore.
         to_round: The exact round to roll back to.
-        lr_factor: See `log.Rollback`.
+        lr_factor: The new learning rate multiplier. None leaves it unchanged.
 
     Raises:
         ConfigError: `to_round` is not before the newest round, or the run does not support
@@ -74,14 +79,14 @@ def round_before(
     """Returns the newest restorable round that contains none of a peer's deltas.
 
     Args:
-        manifest: The run's manifest.
-        entries: The run's log entries.
+        manifest: The run's immutable configuration.
+        entries: The run log, which records the contributors to each update.
         points: The rounds that the host can restore.
         peer: The peer, as NAME or id:ID.
 
     Raises:
         ConfigError: The log contains no delta from this peer.
-        Refused: The host has no such round.
+        Refused: The host cannot restore any round from before the peer's first delta.
     """
     last = history.last_before(entries, peer)
     clean = [each for each in points if (each.round if manifest.is_sync else each.entry) <= last]

@@ -1,7 +1,7 @@
-"""Renders the host's events as sentences for the organiser, and keeps the invite on the screen.
+"""Formats the host's log events for the terminal, and keeps the invite visible.
 
-The screen is never redrawn, because that would clear the text selection while the user is copying
-the invite.
+The invite is reprinted when it is about to scroll out of view. The screen is never redrawn, because
+that would clear the text selection while the user is copying the invite.
 """
 
 from __future__ import annotations
@@ -89,5 +89,5 @@ class HostScreen:
 
 
 def _count_rows(text: str, width: int) -> int:
-    """Returns how many rows a text takes in a terminal that wraps long lines."""
+    """Returns the number of terminal rows that `text` occupies after line wrapping."""
     return sum(max(1, math.ceil(len(line) / width)) for line in text.split("\n"))

@@ -1,7 +1,14 @@
-"""Starts the averaging service of a run directory.
+"""Starts the averaging service, the run's coordinator, from the files in a run directory.
 
 This module imports neither torch nor hivemind, so the service is listening about a second after the
 process starts.
+
+Terms:
+- manifest: the run's immutable configuration.
+- log: the run's signed, append-only log of updates and membership changes.
+- run key: the organiser's private key, which signs the manifest and the service's certificate.
+- generation: a number in that certificate. It increases with each failover to a new host (a
+  take-over), and peers follow the host with the highest generation.
 """
 
 from __future__ import annotations
@@ -39,7 +46,8 @@ SERVICE_KEY_FILE = "service.key"
 MANIFEST_FILE = "manifest.json"
 SIGNED_MANIFEST_FILE = "manifest.signed"
 
-# Larger than a Unix time in seconds, but smaller than one in milliseconds.
+# A first host's generation is this constant minus the Unix time in seconds. A take-over uses at
+# least the Unix time in milliseconds, so its generation is always higher.
 MAX_FIRST_GENERATION = 1 << 33
 
 
@@ -51,8 +59,8 @@ class RunningService:
         service: The coordinator and its log.
         server: The gRPC server that exposes `service`.
         port: The port that the server listens on.
-        service_task: The task that runs `service`. It exits only on an error, or when a later term
-            supersedes this host.
+        service_task: The task that runs `service`. It exits only on an error, or when a newer host
+            process has replaced this one.
         evaluations: The losses that the peers have reported.
     """
 
@@ -74,7 +82,7 @@ async def averaging_service(
 
     Args:
         run: The run's directory.
-        manifest: Its manifest.
+        manifest: The run's configuration.
         listen: The host:port to listen on. Port 0 selects a free port.
         events: Receives the service's events.
 
@@ -136,9 +144,9 @@ def service_identity(
 
     Args:
         run: The run's directory.
-        manifest: Its manifest.
-        generation: The host generation to use for a take-over (see `Term`). By default, the host
-            keeps its current generation.
+        manifest: The run's configuration.
+        generation: The new generation, in a take-over. By default, the host keeps its current
+            generation.
 
     Raises:
         ConfigError: The run key is wrong, or neither the run key nor saved credentials exist.
@@ -168,9 +176,9 @@ def service_identity(
 def _own_generation(run: RunDir, manifest: Manifest) -> int:
     """Returns the generation in the host's certificate, or an initial one if there is none.
 
-    The initial generation decreases over time. A host that is started from a backup taken at `init`
-    therefore ranks below the host that began the run, and cannot reset the peers to the initial
-    weights.
+    The later a host first starts, the lower its initial generation. This protects a run from a
+    backup taken right after `decentra init`: a host started from that backup ranks below the
+    original host, so it cannot reset the peers to the initial weights.
     """
     trust = TrustChain(manifest.run_id(), run.run_key().public)
     try:

@@ -1,7 +1,9 @@
 """Computes a run's next stage from the options of `decentra stage`.
 
-A stage defines the training budget, learning rate schedule and public dataset of an asynchronous
-run from a given round on. This module performs no I/O.
+A stage is a phase of an asynchronous run with its own learning rate schedule, public dataset and
+budget (its length in tokens or rounds). A new stage can extend the budget, change the learning rate
+or dataset, or be a cooldown, which decays the learning rate and then ends the run. This module
+performs no I/O.
 """
 
 from __future__ import annotations
@@ -71,8 +73,7 @@ def plan_stage(state: RunState, request: StageRequest, present_lr: float) -> Sta
     Args:
         state: The state of the run.
         request: The requested changes.
-        present_lr: The learning rate that the current stage's schedule gives at the run's current
-            progress.
+        present_lr: The current learning rate according to the stage's schedule.
 
     Raises:
         ConfigError: The request is not valid for this run.

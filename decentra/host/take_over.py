@@ -1,8 +1,15 @@
-"""Prepares a run directory so that a new host can continue the run from a peer's state.
+"""Implements failover (`decentra host --take-over`): a new host continues from a peer's state.
 
 The peer's directory is untrusted. Its log is verified against the run key, and its blobs against
 their digests. This module does not use the network; the new host later downloads any missing blobs
 from the running peers.
+
+Terms:
+- run key: the organiser's private key, which certifies each host.
+- log: the run's signed, append-only log of updates and membership changes.
+- snapshot: a log entry that contains the complete run state.
+- term: as in Raft, the tenure of one host process. Peers follow the highest term.
+- blob: a content-addressed file, such as an update or a weight checkpoint.
 """
 
 from __future__ import annotations
@@ -35,14 +42,14 @@ from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replic
 
 
 def take_over(run: RunDir, source: Path) -> None:
-    """Updates `run` to the newest state, and issues a certificate superseding all earlier hosts.
+    """Imports a peer's state into `run`, and issues a certificate that outranks earlier hosts.
 
     Args:
         run: The run directory, which must contain the run key. It may be a backup, or the directory
             of a host that was replaced.
-        source: The state directory of a trainer or a storage peer (which may be running), or a
-            rescue copy saved by such a peer. Its rounds replace those of a host that was restored
-            from a backup.
+        source: A peer's state directory, or a copy that the peer saved (see `storage.rescued`). The
+            peer may be running. If the host was restored from a backup and their histories have
+            diverged, the peer's history wins.
 
     Raises:
         ConfigError: The run key or the peer's state is missing, or they belong to different runs.
@@ -78,10 +85,12 @@ def take_over(run: RunDir, source: Path) -> None:
             identity = service_identity(run, manifest, generation)
 
             news = host_log.verify(state.entries).entries
-            # A host restored from a backup has a later term than the peer, even though it is
-            # missing the peer's rounds.
+            # A host that restarted from a backup has a later term, so none of the peer's entries
+            # count as new. The histories have forked if the host also lacks the peer's last update.
             is_fork = not news and not host_log.state.includes_commit(peer_log.state.last_commit)
-            if is_fork:  # Running peers have left that history, so they cannot supply updates.
+            if is_fork:
+                # Running peers have switched to the restored host's history, so updates that
+                # `source` has not applied can no longer be downloaded.
                 state = state.without_unapplied_entries()
                 peer_log = SignedLog(manifest, trust)
                 peer_log.extend(state.entries)
@@ -90,7 +99,7 @@ def take_over(run: RunDir, source: Path) -> None:
                 checkpoints = _shared_checkpoints(run, host_log.state, peer_log.state)
                 _copy_state(peer, state, checkpoints, run, manifest)
             if (news or is_fork) and not peer_log.state.includes_commit(host_log.state.last_commit):
-                Folder(run.host).delete(EVALUATIONS_FILE)  # It describes the replaced weights.
+                Folder(run.host).delete(EVALUATIONS_FILE)  # Its losses are for discarded weights.
             if news:
                 store.append([entry.signed for entry in news], first=news[0].position.number)
             if is_fork:
@@ -105,8 +114,9 @@ def _sign_new_term(
 ) -> tuple[bytes, ...]:
     """Returns a snapshot that continues a peer's log and outranks the logs of all earlier hosts.
 
-    Without it, the service or the host's storage peer would adopt the restored log again from the
-    first peer that connects. Revocations from both logs are retained.
+    Running peers hold the log of the host that was restored from a backup. Without a higher term,
+    the new host would adopt that log from the first peer that connects. Revocations from both logs
+    are retained.
     """
     certificate = identity.signed_certificate
     is_shorter = replaced.num_commits <= peer_log.state.num_commits
@@ -135,10 +145,10 @@ def _manifest_of(run: RunDir, peer: Folder) -> Manifest:
 
 
 def _shared_checkpoints(run: RunDir, old: RunState, new: RunState) -> tuple[RoundCheckpoint, ...]:
-    """Returns the host's own checkpoints that are also part of the history that it adopts."""
+    """Returns the host's checkpoints that remain valid in the peer's history (`new`)."""
     try:
         saved = read_replica_state(Folder(run.host))
-    except IntegrityError:  # A take-over is the remedy for a damaged state file.
+    except IntegrityError:  # Not an error: a take-over is how a corrupt file is replaced.
         return ()
     shared = []
     for checkpoint in saved.checkpoints if saved else ():

@@ -1,8 +1,8 @@
 """Discovers the router of a home network and sets up TCP port forwarding (UPnP IGD 1 and 2).
 
-The protocol is implemented by async-upnp-client. Any device on the network can respond to a search,
-so this module restricts the library to reading a few small documents from the address that
-responded. The caller is responsible for the overall timeout.
+The protocol is implemented by async-upnp-client. Any device on the network can respond to an SSDP
+search, so responses are untrusted. The library may only fetch a few small documents, and only from
+the responding address. The caller is responsible for the overall timeout.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from decentra.errors import Refused, Unreachable
 from decentra.runtime.transport.reach import Scope, scope_of
 
 SEARCH_TARGET = ("239.255.255.250", 1900)
-MAX_ANSWER_DELAY_S = 1  # Devices respond to a search after a random delay of up to this.
+MAX_ANSWER_DELAY_S = 1  # Maximum random delay before a device responds (the SSDP MX value).
 SEARCH_S = MAX_ANSWER_DELAY_S + 0.5
 REQUEST_S = 2.0
 LEASE_S = 1200  # If the host is killed, its port mappings expire after this time.
@@ -131,7 +131,7 @@ def _quoted(text: str) -> str:
     return re.sub(r"[^ -~]", "?", text[:MAX_REASON_CHARS])
 
 
-# ---------------------------------------------------------------- finding the router
+# ---------------------------------------------------------------- Router discovery
 
 
 async def find_router(local_host: str, target: tuple[str, int] = SEARCH_TARGET) -> UpnpRouter:
@@ -167,7 +167,7 @@ async def find_router(local_host: str, target: tuple[str, int] = SEARCH_TARGET) 
 
 
 class _SearchAnswers(asyncio.DatagramProtocol):
-    """Queues the URL of each answering device's description, one for each device."""
+    """Collects one description URL from each device that responds to the search."""
 
     def __init__(self) -> None:
         self.locations: asyncio.Queue[str] = asyncio.Queue()
@@ -177,7 +177,7 @@ class _SearchAnswers(asyncio.DatagramProtocol):
         sender = addr[0]
         if sender in self._senders or len(self._senders) >= MAX_DEVICES:
             return
-        # Some lamps and televisions answer every search.
+        # Check the device type, because some smart lamps and TVs respond to every search.
         if _GATEWAY_TYPE.encode() not in data or scope_of(sender) is Scope.INTERNET:
             return
         match = _LOCATION.search(data)
