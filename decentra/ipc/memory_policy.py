@@ -1,26 +1,26 @@
 """Decides whether training of a large model must pause while weights are exchanged with peers.
 
-An exchange needs one fp32 vector for each trained fragment (a part of the model). If these vectors
-fit in memory alongside a training step, they stay allocated and the trainer pauses only to copy
-weights. Otherwise, they are allocated only while the trainer is paused between two steps, which
-frees the memory that a step would use.
+The trainer passes weights to its sidecar (the networking process) through fp32 buffers in shared
+memory, called vectors. If the vectors and a training step fit in memory together, the vectors stay
+allocated and the trainer pauses only to copy weights. Otherwise, training is paused ("held") for
+the whole exchange, and the vectors temporarily use the memory that a step would need.
 """
 
 from __future__ import annotations
 
 from decentra.runtime.units import GIB
 
-RESERVE_BYTES = GIB // 2  # Headroom for processing a fragment and for longer examples.
+RESERVE_BYTES = GIB // 2  # Headroom for temporary tensors and for longer training examples.
 
 
 def must_hold_steps(spare_bytes: int | None, vector_bytes: int, *, is_holding: bool) -> bool:
     """Returns True if the vectors and a training step do not fit in memory together.
 
     Args:
-        spare_bytes: The free memory reported in `SpareMemory`.
+        spare_bytes: The free CPU memory at the peak of a step, or None if steps use an accelerator.
         vector_bytes: The size of the vectors that would stay in memory.
-        is_holding: The previous decision. If False, the vectors are already allocated, so
-            `spare_bytes` is the memory left after them.
+        is_holding: The previous decision. If False, the vectors are allocated, so their size has
+            already been subtracted from `spare_bytes`.
     """
     if spare_bytes is None:
         return False

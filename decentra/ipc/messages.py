@@ -4,7 +4,12 @@ The trainer is the process that runs the training loop, and its endpoint is
 `swarm.session.SidecarSession`. The sidecar is the process that does all networking, and its
 endpoint is `ipc.trainer_proxy.TrainerProxy`. Messages are sent over a Unix socket, as one line of
 JSON each. Weights are passed through shared memory, which holds one fp32 vector for each fragment
-(a part of the model). The trainer reads its messages only between two optimizer steps.
+(a group of parameters that is synchronised as a unit). The trainer reads its messages only between
+two optimizer steps.
+
+"The run's weights" are the global model, as opposed to the trainer's local model. The manifest is
+the run's immutable configuration. A stage is a phase of a run with its own training budget,
+learning rate and dataset.
 
     trainer                              sidecar
 
@@ -26,7 +31,7 @@ JSON each. Weights are passed through shared memory, which holds one fp32 vector
                         <- StepLimit
                         <- RunStages         only in a run with a public dataset
                         <- ShardGrant        only if the reports have `shards`
-                        <- TransferRequest   "snapshot" for a delta, "shift" by an update
+                        <- TransferRequest   "snapshot" reads weights, "shift" adds an update
     RequestServed    ->
     SpareMemory      ->                      every few seconds
                         <- HoldSteps         pauses training during transfers if memory is low
@@ -88,10 +93,10 @@ class StepReport:
         num_tokens: The number of tokens (or examples) processed in these steps.
         expert_tokens: Tokens routed to each expert. Empty if the trainer does not count them.
         loss: The newest training loss.
-        held_out_loss: The held-out loss of the run's weights when they were last evaluated.
-        initial_held_out_loss: The held-out loss of the weights that the run began with.
-        held_out_round: The round of the weights that were evaluated last.
-        held_out_weights: The digest of those weights.
+        held_out_loss: The latest held-out loss of the global model.
+        initial_held_out_loss: The held-out loss of the initial model.
+        held_out_round: The round of the last evaluated global model.
+        held_out_weights: The hash of that model's weights.
         stats: Additional statistics for display.
         total_steps: The trainer's total number of steps over all epochs, in a synchronous run.
         has_own_end: Whether the trainer will leave without waiting for the other peers.
@@ -122,9 +127,9 @@ class TrainerHello:
 
     Attributes:
         model: A description of the model's tensors.
-        report: The progress that the trainer made with earlier sidecars.
-        packed_bits: The bit width of each matrix that the sidecar should pack while the matrix is
-            frozen.
+        report: The trainer's statistics so far, which matter if the sidecar was restarted.
+        packed_bits: The quantisation bit width by matrix name. The sidecar sends these matrices in
+            quantised (packed) form while this peer does not train them.
     """
 
     TAG: ClassVar[str] = "hello"
@@ -135,7 +140,7 @@ class TrainerHello:
 
 @dataclass(frozen=True)
 class FrozenCompared:
-    """The response to `RunLayout`. States whether the trainer needs the frozen tensor file."""
+    """The response to `RunLayout`: whether the trainer must download the run's frozen tensors."""
 
     TAG: ClassVar[str] = "compared"
     needs_file: bool
@@ -146,8 +151,7 @@ class SpareMemory:
     """Reports the CPU memory that is free at the peak of a training step.
 
     Attributes:
-        num_bytes: The free memory, or None if steps use accelerator memory, in which case pausing
-            them frees no CPU memory.
+        num_bytes: The free memory, or None if training runs on an accelerator.
     """
 
     TAG: ClassVar[str] = "spare"
@@ -156,10 +160,10 @@ class SpareMemory:
 
 @dataclass(frozen=True)
 class RequestServed:
-    """The response to a `TransferRequest` or `EvaluationRequest`, which releases its vectors.
+    """Completes a `TransferRequest` or `EvaluationRequest`, returning its vectors to the sidecar.
 
     Attributes:
-        number: The number of the request.
+        number: The request's sequence number.
         report: The trainer's statistics at the time of the transfer.
     """
 
@@ -205,7 +209,10 @@ class TrainerFinished:
 
 @dataclass(frozen=True)
 class FilesFetched:
-    """Signals that the run's manifest and model files are cached locally. See also `RunStages`."""
+    """Signals that the run's manifest and model files are cached locally.
+
+    `plans` has the same meaning as in `RunStages`.
+    """
 
     TAG: ClassVar[str] = "files"
     plans: tuple[HexBytes, ...] = ()
@@ -213,7 +220,7 @@ class FilesFetched:
 
 @dataclass(frozen=True)
 class RunStages:
-    """The encoded plans of all stages after the first, in a run with a public dataset."""
+    """The serialised settings of each stage after the first, in a run with a public dataset."""
 
     TAG: ClassVar[str] = "stages"
     plans: tuple[HexBytes, ...]
@@ -253,7 +260,7 @@ class ForeignTensors:
 class StartTraining:
     """Signals that the run's weights are loaded and training can start.
 
-    `Swarm` exposes both fields as properties.
+    `seed` is this peer's seed for shuffling data, and `state_dir` is its state directory.
     """
 
     TAG: ClassVar[str] = "start"
@@ -263,7 +270,7 @@ class StartTraining:
 
 @dataclass(frozen=True)
 class TransferRequest:
-    """Asks the trainer to move weights between its model and the vectors of these fragments."""
+    """Asks the trainer to transfer these fragments between its model and shared memory."""
 
     TAG: ClassVar[str] = "transfer"
     number: int
@@ -274,7 +281,7 @@ class TransferRequest:
 class EvaluationRequest:
     """Asks the trainer to evaluate the run's weights, and to respond when it is done.
 
-    The vectors of `fragments` hold the weights of `round`, and `weights` is their digest.
+    The vectors of `fragments` hold the global model after round `round`, and `weights` is its hash.
     """
 
     TAG: ClassVar[str] = "evaluate"
@@ -298,18 +305,17 @@ class Pace:
 
     Attributes:
         clock: The run's progress.
-        budget_epochs: The manifest's `stop.epochs`. Only set in a synchronous run.
-        step_offset: The offset to add to the trainer's step count to get its next step in the run.
-        slice_start: The first step of the trainer's slice (its local steps for one round), or None
-            if it has not had a slice yet.
-        num_missed_steps: The number of steps before that slice that belong to rounds the trainer
-            missed.
+        budget_epochs: The total number of epochs. Only set in a synchronous run.
+        step_offset: Added to the trainer's step count to get its position in the run's schedule.
+        slice_start: The first of the trainer's local steps for the current round, or None if it has
+            not started a round yet.
+        num_missed_steps: The number of earlier steps that the trainer skipped by missing rounds.
         num_rounds: The number of rounds that the run has completed.
-        weights_to_validate: The digest of the run's weights, if all peers should currently validate
-            them.
+        weights_to_validate: The hash of the global model. Only set while all peers should compute
+            its validation loss.
         end_reason: The reason why the run is stopping. Set while the run waits for this trainer's
             final validation loss.
-        lr_factor: See `Swarm.lr_factor`.
+        lr_factor: The learning rate multiplier set by `decentra rollback --lr-factor`.
         stage_lr_factor: The ratio of the current learning rate to the one in the manifest. Only set
             after the first stage.
     """
@@ -338,14 +344,14 @@ class StepLimit:
 
 @dataclass(frozen=True)
 class ForgetLosses:
-    """Asks the trainer to drop its losses, because they were measured on discarded weights."""
+    """Asks the trainer to reset its recorded losses, which a rollback has made obsolete."""
 
     TAG: ClassVar[str] = "forget"
 
 
 @dataclass(frozen=True)
 class HoldSteps:
-    """Pauses training until `ReleaseSteps`, because the vectors need the memory that steps use."""
+    """Pauses training until `ReleaseSteps`, to free memory for a weight transfer."""
 
     TAG: ClassVar[str] = "hold"
 
@@ -359,7 +365,7 @@ class ReleaseSteps:
 
 @dataclass(frozen=True)
 class FinalWeights:
-    """Announces the transfer of these fragments' final weights, which stay in shared memory."""
+    """Announces that these fragments' final weights follow and will remain in shared memory."""
 
     TAG: ClassVar[str] = "final"
     fragments: tuple[FragmentId, ...]
@@ -371,7 +377,7 @@ class SidecarEnded:
 
     Attributes:
         reason: Why the peer left the run, or why it could not take part.
-        exit_code: The exit code of the error. It has no meaning if there is a `result`.
+        exit_code: The exit code for an error. Ignored if `result` is set.
         result: A summary of the peer's contribution. Empty after an error.
         is_training_error: Whether training itself failed, in which case the loop must raise an
             error.
@@ -390,8 +396,8 @@ class SidecarEnded:
         return error
 
 
-# Events in the trainer's process. They never cross the socket, but the ranks of a distributed job
-# receive them in order with the messages.
+# Local events in the trainer's process. They are never sent over the socket. In a distributed job,
+# rank 0 broadcasts them to the other ranks along with the sidecar's messages.
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,11 @@
-"""Checks that the model that a trainer describes to its sidecar matches the run's model."""
+"""Checks that a trainer's model matches the run's model before the trainer joins.
+
+The trainer sends a `ModelDescription` to its sidecar (the networking process), which compares it
+with the run's `Layout`. Each tensor has one of three roles: shared tensors are synchronised across
+peers, frozen tensors never change, and personal tensors stay local to one peer. Shared tensors are
+compared by name and shape. Frozen tensors are also compared by a small sample of their values, to
+detect a different base model.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +26,13 @@ from decentra.runtime.units import format_some
 MAX_NAMED_TENSORS = 5  # in an error message
 MAX_NAMED_SETTINGS = 5
 MAX_SETTING_CHARS = 200  # Longer values are truncated in error messages.
-# Samples are bf16. If an fp32 model is loaded as fp16, one value in 16 rounds differently.
-MIN_EQUAL_VALUES = 0.75  # the fraction of a sample that has to agree
-MIN_EQUAL_MATRICES = 0.9
+# Samples are stored in bf16. Loading an fp32 model as fp16 changes about 1 in 16 sampled values
+# through double rounding, so the comparison cannot require an exact match.
+MIN_EQUAL_VALUES = 0.75  # Fraction of a matrix's sampled values that must be equal.
+MIN_EQUAL_MATRICES = 0.9  # Fraction of the frozen matrices that must match.
 # Relative squared error. It is 0.01 to 0.02 with 4-bit quantization, and 2 for an unrelated model.
 MAX_QUANTIZATION_ERROR = 0.1
-FP16_UNDERFLOW_ERROR = 1e-12  # the squared error of a sample that is too small for fp16
+FP16_UNDERFLOW_ERROR = 1e-12  # Absolute tolerance for values that underflow in fp16.
 OTHER_ADAPTER = (
     "this run's LoRA adapter differs from yours in its rank, alpha or layers: "
     "decentra.train.fetch_run(INVITE).adapted(model) adds the run's adapter to your model"
@@ -44,9 +52,8 @@ class ModelDescription:
         frozen: The shapes of the frozen tensors. The shape is None if a tensor cannot be loaded,
             for example because it is quantised.
         personal: The names of the tensors that stay local to this peer.
-        samples: Sampled values of the frozen tensors, from `models.sharing.shared.frozen_samples`.
-        meaning: The settings that affect how the weights are interpreted, from
-            `models.hf.meaning.meaning_of_weights`.
+        samples: A few values of each frozen matrix, as hex-encoded bf16.
+        meaning: Model settings that affect how the weights are interpreted, such as label ids.
     """
 
     parameters: dict[str, Shape]
@@ -63,8 +70,8 @@ def describe_tensors(model: nn.Module, roles: Roles) -> ModelDescription:
     for name, entry in roles.frozen.items():
         frozen[name] = entry.shape if has_plain_values(entry.tensor) else None
     samples = frozen_samples(model, {**roles.shared, **roles.personal})
-    # A tied matrix is assigned a role under its first name, so it can be loaded from the run only
-    # under that name.
+    # A tied matrix has several names, but only the first has a role and can be loaded from the run.
+    # Drop the samples for its other names.
     sampled_names = {*frozen, LORA_SCALE}
     return ModelDescription(
         parameters={name: entry.shape for name, entry in roles.parameters.items()},
@@ -101,11 +108,11 @@ def check_model(model: ModelDescription, layout: Layout) -> None:
 def _check_meaning(ours: Mapping[str, str], layout: Layout) -> None:
     """Checks that the trainer's model and the run agree on how the weights are interpreted.
 
-    A key that only one side has is not compared, since versions of a library add and remove keys.
+    Keys that exist on only one side are ignored, because they vary between library versions.
 
     Args:
-        ours: The trainer's settings, from `models.hf.meaning.meaning_of_weights`.
-        layout: The run's layout.
+        ours: The settings of the trainer's model.
+        layout: The run's tensors and model settings.
 
     Raises:
         ConfigError: A setting differs. The message has its key and both values.
@@ -142,7 +149,7 @@ def _differing_parts(ours: str, theirs: str) -> tuple[str, str]:
 def _shapes_to_compare(
     model: ModelDescription, layout: Layout
 ) -> tuple[dict[str, Shape], dict[str, Shape]]:
-    """Returns the model's and the run's shapes of all tensors shared or loaded from the run."""
+    """Returns the local and the expected shapes of the shared and downloadable tensors."""
     run_personal = layout.unshared.personal_among(model.parameters)
     ours = {name: shape for name, shape in model.parameters.items() if name not in run_personal}
     theirs = {}
@@ -222,10 +229,11 @@ def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> Non
 
 
 def _is_unrelated_matrix(our_sample: str, their_sample: str) -> bool:
-    """Returns whether two samples differ by more than any rounding explains."""
+    """Returns whether two samples differ by more than rounding or quantisation error."""
     ours = _values(our_sample)
     theirs = _values(their_sample)
-    # One quantized matrix among hundreds may be far off. At worst its values round to zero.
+    # An individual quantised matrix can have a large error. At worst, all its values round to zero,
+    # which is a relative error of 1.
     is_quantized = APPROXIMATE_MARK in our_sample + their_sample
     tolerance = 1.0 if is_quantized else MAX_QUANTIZATION_ERROR
     squared_norm = torch.maximum(ours.square().sum(), theirs.square().sum())

@@ -1,6 +1,10 @@
-"""The shared memory that transfers weights between a trainer and its sidecar process.
+"""The shared memory that transfers weights between a trainer and its sidecar (networking) process.
 
-It holds one fp32 vector for each fragment (a part of the model).
+It holds one fp32 vector for each fragment, a group of parameters that is synchronised as a unit.
+The sidecar asks the trainer to perform transfers on a vector, mainly these:
+- "snapshot": copy the local model's weights into the vector.
+- "load": overwrite the weights with the vector. "load-packed" does so with quantised values.
+- "shift": add the vector to the weights.
 
 Shape suffixes: M is the number of elements in the model, and N the number in a fragment.
 """
@@ -56,13 +60,14 @@ class _DeferredPut:
 class SharedMemory:
     """The sidecar's thread-safe view of the shared memory.
 
-    A vector is *lent* to the trainer from the time a request is sent until the response arrives. A
-    reservation counts as an additional loan. Values that `put` receives for a lent vector are
-    buffered in private memory until all loans have ended.
+    A vector is *lent* to the trainer from the time a request is sent until the response arrives.
+    `reserve` adds a further loan, which protects the vector during a snapshot or an evaluation.
+    Values that `put` receives for a lent vector are buffered in private memory until all loans have
+    ended.
 
     A vector is either *kept* (resident in memory) or transient, in which case its pages are
-    released to the operating system after each use. Faulting in new pages takes the trainer about
-    twenty times as long as copying data into them. Initially, all vectors are kept.
+    released to the operating system after each use. Transient vectors save memory but are slower:
+    page faults take about twenty times as long as the copy itself. Initially, all vectors are kept.
     """
 
     def __init__(self, memory_fd: int, layout: Layout) -> None:
@@ -80,7 +85,7 @@ class SharedMemory:
 
     @property
     def num_extra_elements(self) -> int:
-        """The number of values that are in flight outside the kept vectors."""
+        """The number of elements in active transient vectors and in deferred `put` calls."""
         with self._lock:
             in_use = self._transient & (self._lent.keys() | self._pending.keys())
             return sum(len(self._vectors[fragment]) for fragment in (*in_use, *self._deferred))
@@ -96,7 +101,7 @@ class SharedMemory:
         """Stores values that the trainer applies after the next `lend`.
 
         Args:
-            transfer: "load" and "load-packed" replace the live weights and any pending values.
+            transfer: "load" and "load-packed" replace the local weights and any pending values.
                 "shift" adds to them.
             fragment: The fragment whose weights change.
             values_N: The values to copy, fp32 [N]. Packed values have fewer elements.
@@ -168,7 +173,7 @@ class SharedMemory:
                 )
 
     def live(self, fragment: FragmentId) -> Tensor:
-        """Returns a snapshot including all values stored since its reservation.
+        """Returns a fragment's snapshot, with any deferred `put` calls applied to it.
 
         The result is fp32 [N] and must not be modified.
         """

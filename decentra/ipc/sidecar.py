@@ -1,8 +1,9 @@
-"""Starts the sidecar (the process that handles a trainer's networking), and provides its handle.
+"""Starts and manages the sidecar, the process that handles a trainer's networking.
 
-`decentra.Swarm` spawns `decentra join --attach` as its sidecar. `decentra join` forks its sidecar
-instead, so that both processes share the memory used by the torch library. In both cases, the
-sidecar inherits two file descriptors: a socket and the shared memory.
+In a custom training loop, `decentra.Swarm` spawns `decentra join --attach` as its sidecar. The
+built-in training script (`decentra join`) forks its sidecar instead, so that both processes share
+one copy of the torch library in memory. In both cases, the sidecar inherits two file descriptors: a
+socket and the shared memory.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from decentra.protocol.auth.invite import is_invite
 from decentra.runtime.system import count_oom_kills
 
 DEFAULT_NAME = "peer"  # A placeholder for the name of the user or the machine.
-ABORT_TIMEOUT_S = 5.0  # for a sidecar whose trainer has failed
+ABORT_TIMEOUT_S = 5.0  # How long a sidecar may take to exit after its trainer has failed.
 EXIT_POLL_S = 0.02
 RECEIVE_BYTES = 1 << 16
 KILLED_NOTICE = (
@@ -50,7 +51,7 @@ KILLED_NOTICE = (
 
 SidecarMain = Callable[[Sequence[int]], object]
 
-# The newest sidecar of each peer of this process, by invite and name.
+# The latest sidecar that this process has started for each (invite, peer name) pair.
 _sidecars: dict[tuple[str, str], SidecarProcess] = {}
 
 
@@ -186,8 +187,8 @@ def launch_sidecar(
 ) -> SidecarProcess:
     """Returns the unused sidecar created by `fork_sidecar` if there is one, or spawns a new one.
 
-    If the same peer has a used sidecar, that sidecar is shut down first. This happens when a
-    training loop in a notebook has failed with an error.
+    If an earlier training loop left a sidecar for the same peer running, that sidecar is shut down
+    first. This happens when a notebook cell is rerun after an error.
 
     Args:
         invite: The invite, or the path of a file that contains it.
@@ -290,7 +291,7 @@ def _run_child(main: SidecarMain, descriptors: Sequence[int]) -> NoReturn:
     except SystemExit as request:
         exit_code = int(request.code or 0)
     except DecentraError as error:
-        # The trainer ended before it could receive this error, and prints its own reason.
+        # Exit silently. The trainer has already ended and prints its own error.
         exit_code = int(error.exit_code)
     except BaseException:
         traceback.print_exc()

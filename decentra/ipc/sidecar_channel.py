@@ -1,6 +1,8 @@
 """The trainer's end of the connection to its sidecar, the process that handles networking.
 
-It supports both a single process and all ranks of a distributed job.
+Messages go over a socket. Weights go through shared memory, which holds one fp32 vector for each
+fragment (a group of parameters that is synchronised as a unit). The trainer may be a single process
+or a distributed job with several ranks.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class SidecarChannel:
         self.is_open = True
 
     def map_vectors(self, fragments: Sequence[Fragment]) -> Sequence[Tensor]:
-        """Maps the sidecar's memory, and returns each fragment's vector, fp32 [N].
+        """Maps the shared memory, and returns one flat fp32 vector per fragment.
 
         On ranks other than 0, the vectors share one buffer, so their values are valid for only one
         transfer.

@@ -1,7 +1,8 @@
 """The sidecar's end of the socket to the trainer process.
 
-The sidecar is the process that handles networking for a trainer. This channel matches responses to
-requests, and detects when the trainer exits.
+The sidecar is the process that handles networking for a trainer. It asks the trainer to transfer or
+evaluate fragments (groups of parameters) in shared memory. This channel matches the responses to
+those requests, and detects when the trainer exits.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ class TrainerChannel:
     """Sends and receives the sidecar's messages.
 
     Args:
-        reader: The socket's incoming half, after the trainer's hello.
+        reader: The socket's incoming half. The first message, `TrainerHello`, has already been
+            read.
         writer: The socket's outgoing half.
         on_message: Called with every message. For a response, it is called before the request's
             future completes.
@@ -118,7 +120,7 @@ class TrainerChannel:
                 on_message(message)
                 if isinstance(message, RequestServed):
                     self._complete(message)
-        except Exception as error:  # Task boundary: the disconnect must always be reported.
+        except Exception as error:  # Catch everything, so that `on_gone` is always called.
             reason = f"it lost contact with its training loop: {type(error).__name__}: {error}"
         self._mark_gone(reason)
 

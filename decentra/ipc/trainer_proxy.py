@@ -1,8 +1,14 @@
-"""The proxy through which the sidecar (the networking process) controls its trainer process.
+"""The sidecar's interface for controlling its trainer process.
 
-`ipc.messages` describes the protocol between the two processes.
+The sidecar is the networking process next to the trainer. `ipc.messages` describes the protocol
+between the two.
 
-Shape suffixes: N is the number of elements in a fragment (a part of the model).
+Terms:
+- fragment: a group of parameters that is synchronised as a unit. The layout lists all fragments.
+- vector: a fragment's fp32 buffer in shared memory. N is its number of elements.
+- live weights: the trainer's local model. "The run's weights" are the global model.
+- snapshot: a copy of the live weights in shared memory.
+- exchange: taking a snapshot to compute a delta, or applying an update.
 """
 
 from __future__ import annotations
@@ -37,7 +43,8 @@ T = TypeVar("T")
 
 RATE_WINDOW_S = 2.0
 MAX_LINE_BYTES = 64 << 20
-MAX_IN_FLIGHT_ELEMENTS = 1 << 25  # see `wait_for_room`
+# Limits the temporary memory for values that the trainer has not applied yet.
+MAX_IN_FLIGHT_ELEMENTS = 1 << 25
 
 
 @dataclass(frozen=True)
@@ -51,12 +58,12 @@ class TrainerTotals:
         loss: The latest training loss, or None if it is not finite.
         expert_tokens: The token count of each expert that this peer trains.
         held_out_losses: The latest and the initial held-out loss of the run's weights.
-        held_out_round: The round of the weights that were evaluated last.
-        held_out_weights: The digest of those weights.
+        held_out_round: The round of the last evaluated global model.
+        held_out_weights: The hash of that model's weights.
         stats: Additional statistics for display.
-        total_steps: See `StepReport`.
-        has_own_end: See `StepReport`.
-        num_overflow_reports: The number of `StepsOverflow` messages.
+        total_steps: The trainer's total number of steps over all epochs, in a synchronous run.
+        has_own_end: Whether the trainer will leave without waiting for the other peers.
+        num_overflow_reports: How often the trainer has reported overflow at every loss scale.
     """
 
     num_steps: int = 0
@@ -81,11 +88,11 @@ class TrainerTotals:
 
 @dataclass(frozen=True)
 class TrainerProgress:
-    """The amount of training that one fragment's live weights have received.
+    """The cumulative step and token counts of one fragment.
 
     Attributes:
         num_steps: The number of optimizer steps.
-        tokens: One total for each expert of the fragment, or a single one if it has no experts.
+        tokens: The token count of each expert in the fragment, or a single count if it has none.
     """
 
     num_steps: int
@@ -111,7 +118,7 @@ class _Throughput:
 
 
 class TrainerProxy:
-    """Lets the peer read and change the weights of a trainer in another process.
+    """Lets the sidecar read and modify the weights in the trainer process.
 
     Create an instance with `connect`, and call `start` once the run's layout is known.
 
@@ -119,12 +126,12 @@ class TrainerProxy:
         layout: The run's layout. Available after `start`.
         memory: The shared memory used to transfer weights. Available after `start`.
         totals: The trainer's newest report.
-        max_held_experts: See `StepReport`.
+        max_held_experts: The maximum number of experts that fit in the trainer's memory, if known.
         trained: The fragments that this peer trains.
-        has_news: Set when `totals` has a new evaluation or prompt format. The peer clears it.
-        evaluation_wanted: Set when the trainer waits for `serve_evaluation`. The peer clears it.
+        has_news: Set when `totals` has a new evaluation or prompt format. The caller clears it.
+        evaluation_wanted: Set when the trainer waits for `serve_evaluation`. The caller clears it.
         is_paused: True until `start_training`.
-        shard_report: See `StepReport.shards`.
+        shard_report: The trainer's position in the run's public dataset, if it reads one.
         is_finished: Whether the trainer has taken its last step.
         waits_for_others: Whether the trainer stays in the run until all peers are done.
         holds_steps: Whether training pauses during exchanges (see `memory_policy`). For a large
@@ -182,7 +189,7 @@ class TrainerProxy:
         self._exchange_lock = asyncio.Lock()
         self._pending_requests: set[asyncio.Task[None]] = set()
 
-    # Life cycle.
+    # Lifecycle.
 
     @classmethod
     async def connect(
@@ -216,7 +223,7 @@ class TrainerProxy:
 
         Args:
             layout: The run's layout.
-            seed: See `Swarm.seed`.
+            seed: This peer's seed for shuffling data.
             state_dir: This peer's state directory.
 
         Raises:
@@ -264,7 +271,8 @@ class TrainerProxy:
     async def _send_final_weights(self, weights: Mapping[FragmentId, Tensor]) -> None:
         # In a large model, the fragments that the optimizer does not modify are already up to date.
         fragments = tuple(self._changing if self.layout.is_large else weights)
-        # Take the lock, because values written while vectors are reserved would need a second copy.
+        # Wait for any snapshot or evaluation to finish. Values written during one would have to be
+        # buffered, which takes extra memory.
         async with self._reserve_lock:
             self._has_final_weights = True
             self.memory.keep_only(fragments)  # the trainer may load them again
@@ -379,8 +387,8 @@ class TrainerProxy:
         if not self.layout.is_large:
             return
         vector_bytes = FLOAT_BYTES * sum(self.layout[id_].num_elements for id_ in self._changing)
-        # Resident vectors are subtracted too, because they use no memory until they are first
-        # written.
+        # Subtract the vectors even if they are already allocated. Their pages use no memory until
+        # they are first written, so `spare_bytes` may not reflect them yet.
         self._spare_bytes = math.inf if spare_bytes is None else spare_bytes - vector_bytes
         self._memory_reported.set()
         was_holding = self.holds_steps
@@ -401,8 +409,8 @@ class TrainerProxy:
     def _choose_kept_vectors(self) -> None:
         """Selects the vectors that stay resident in memory.
 
-        For a large model, at most the trained fragments stay resident, as the memory forecast
-        assumes.
+        For a large model, at most the trained fragments stay resident, which matches the peer's
+        memory estimate.
         """
         if self.layout.is_large and not self._has_final_weights:
             self.memory.keep_only(() if self.holds_steps else self._changing)
@@ -416,7 +424,7 @@ class TrainerProxy:
             await self.wait_until_applied()
 
     def packed_bits_of(self, fragment: FragmentId) -> dict[str, int]:
-        """Returns the bit width of each matrix in a fragment that the trainer wants packed."""
+        """Returns the bit widths of the fragment's matrices that should be sent quantised."""
         bits = self._hello.packed_bits
         if not bits or fragment in self._changing:
             return {}
@@ -433,7 +441,7 @@ class TrainerProxy:
             self._channel.send(message)
 
     def forget_losses(self) -> None:
-        """Makes the trainer drop its losses, because they were measured on discarded weights."""
+        """Makes the trainer reset its recorded losses, which a rollback has made obsolete."""
         self._num_unanswered_forgets += 1
         self._channel.send(messages.ForgetLosses())
         self._clear_losses()
@@ -461,15 +469,18 @@ class TrainerProxy:
             self._channel.send(messages.RunMetrics(dict(metrics)))
 
     def set_stages(self, plans: tuple[bytes, ...]) -> None:
-        """Sends the plans of the later stages, if they have changed and training has started."""
+        """Sends the settings of the run's later stages (training phases) if they have changed.
+
+        Does nothing before training has started.
+        """
         if plans != self._sent_plans and not self.is_paused:
             self._sent_plans = plans
             self._channel.send(messages.RunStages(plans))
 
     def send_grant(self, grant: ShardGrant) -> None:
-        """Forwards a shard grant to the trainer, unless the socket is full.
+        """Forwards an assignment of dataset shards to the trainer, unless the socket is full.
 
-        Dropping a grant is safe, because the service resends it until the trainer has received it.
+        Dropping a grant is safe, because the host resends it until the trainer has received it.
         """
         if not self._channel.is_congested:
             self._channel.send(grant)
@@ -523,7 +534,7 @@ class TrainerProxy:
     async def serve_evaluation(
         self, fill: Callable[[Collection[FragmentId]], Awaitable[tuple[int, Digest]]]
     ) -> None:
-        """Has the trainer evaluate the run's weights, and waits until it has restored its own.
+        """Asks the trainer to evaluate the global model, and waits for it to finish.
 
         Args:
             fill: Copies the run's weights of the given fragments with `memory.fill`, and returns
@@ -543,8 +554,8 @@ class TrainerProxy:
         """Reserves vectors for the duration of the `with` block.
 
         Requests made in the block are ordered after all values that were written before it. This
-        method does not wait for later values to be applied, because a slow trainer receives new
-        updates during every step.
+        method does not wait for later values to be applied. A slow trainer receives new updates
+        during every step, so that wait might never end.
         """
         await self._wait_for_answers()  # Each response triggers sending the values deferred so far.
         self.memory.reserve(fragments)
@@ -569,8 +580,8 @@ class TrainerProxy:
         if not self.layout.is_large or self.is_paused:
             yield
             return
-        # Allow one exchange at a time, because values written while the trainer owns the vectors
-        # would need a second copy.
+        # Allow one exchange at a time. Values written while the trainer is using the vectors would
+        # have to be buffered, which takes extra memory.
         async with self._exchange_lock:
             if not self.holds_steps and self._has_room_for(arriving):
                 yield
