@@ -1,4 +1,7 @@
-"""Reads and writes the file of known peer addresses for a run. Blocking; no network."""
+"""Reads and writes the cached addresses of a run's peers.
+
+The cache lets a process reconnect to other peers without asking the host. All functions block.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ class Contact:
     Attributes:
         peer: The peer's id.
         addresses: The peer's multiaddresses.
-        position: The number of the peer's newest log entry when it published its DHT record, or 0.
+        position: How far the peer has replicated the run log, as an entry number from its DHT
+            record. 0 if unknown.
     """
 
     peer: PeerId

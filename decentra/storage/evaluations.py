@@ -1,4 +1,7 @@
-"""Reads and encodes the host's file of metrics reported by trainers."""
+"""Reads and encodes the host's file of metrics reported by trainers.
+
+The file is append-only. Each line is one `PeerEvaluation`, a trainer's report of its losses.
+"""
 
 from __future__ import annotations
 
@@ -26,5 +29,5 @@ def read_evaluations(folder: Folder) -> list[PeerEvaluation]:
 
 def encode_evaluations(evaluations: Sequence[PeerEvaluation]) -> bytes:
     """Encodes evaluations as lines to append to `EVALUATIONS_FILE`."""
-    # The line break comes first, so that a torn write does not damage the next line.
+    # The line break comes first, so that a record truncated by a crash cannot corrupt the next one.
     return b"".join(b"\n" + serialization.pack(evaluation) for evaluation in evaluations)

@@ -1,6 +1,7 @@
 """File storage: small files that are replaced atomically, and content-addressed blobs.
 
-All operations block. No network.
+A blob is a file named by the digest (hash) of its contents, such as an update or a weight
+checkpoint. All operations block, and none use the network.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from decentra.errors import ConfigError, RejectedPayload, is_disk_full
 from decentra.ids import Buffer, Digest, digest_of, digest_of_file, is_digest
 from decentra.runtime.system import create_private_dir, sync_dir, sync_file
 
-WRITE_BUFFER_BYTES = 1 << 20  # smaller blobs are buffered, and often deleted before a flush
+WRITE_BUFFER_BYTES = 1 << 20  # Smaller blobs are buffered, since many are short-lived.
 
 
 class Folder:
@@ -91,7 +92,7 @@ class BlobStore:
         self._lock = threading.Lock()
 
     def put(self, digest: Digest, data: Buffer) -> None:
-        """Stores a blob, or repairs a damaged one. Small blobs are buffered in memory.
+        """Stores a blob, or repairs a corrupt one. Small blobs are buffered in memory.
 
         Raises:
             RejectedPayload: `digest` is not the digest of `data`.
@@ -114,7 +115,7 @@ class BlobStore:
 
     def flush(self, only: Container[Digest] | None = None) -> None:
         """Writes the buffered blobs to disk. If `only` is given, writes just those digests."""
-        # Another thread may release a pin meanwhile, hence the copy.
+        # Iterate over a copy, because another thread may delete a blob meanwhile.
         for digest, data in self._buffered.copy().items():
             if only is None or digest in only:
                 _write_atomically(blob_path(self.root, digest), (data,))
@@ -132,14 +133,14 @@ class BlobStore:
         self._synced.update(digests)
 
     def has(self, digest: Digest) -> bool:
-        """Returns whether a blob is in the store, without checking it for damage."""
+        """Returns whether a blob is in the store, without verifying its digest."""
         if digest in self._buffered:
             return True
         folders = (self.root, *self._read_only_folders)
         return is_digest(digest) and any(blob_path(each, digest).exists() for each in folders)
 
     def read(self, digest: Digest) -> bytes | None:
-        """Returns a verified blob, or None if it is missing or damaged.
+        """Returns a verified blob, or None if it is missing or corrupt.
 
         Raises:
             RejectedPayload: `digest` is malformed. It may have been sent by another peer.
@@ -200,7 +201,7 @@ class BlobStore:
             blob_path(self.root, digest).unlink(missing_ok=True)
 
     def sweep(self, used: Container[str] = ()) -> None:
-        """Deletes all files that are neither pinned nor in `used`, including partial writes.
+        """Garbage-collects files that are neither pinned nor in `used`, including partial writes.
 
         Call this from the thread that writes to the store.
         """

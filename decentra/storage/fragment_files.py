@@ -1,4 +1,10 @@
-"""Indexes of the checkpoints and updates from which weights are rebuilt. No I/O, no tensors."""
+"""Dataclasses that list the files needed to rebuild a model's weights.
+
+A fragment is a group of parameters that is synchronised as a unit. Its weights are stored as a
+checkpoint plus the updates that followed. Each file is named by the digest (hash) of its contents.
+Checkpoints and updates are ordered by their entry number in the run log, the append-only record of
+all updates. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +70,7 @@ class FragmentFiles:
         return [step.update for step in self.steps if step.entry > checkpoint_entry]
 
     def until(self, number: int) -> FragmentFiles | None:
-        """Returns the fewest files that rebuild the weights as of entry `number`, or None."""
+        """Returns the minimal files for the weights at entry `number`, or None if unavailable."""
         for entry, digest in reversed(self.checkpoints):
             if entry <= number:
                 steps = tuple(step for step in self.steps if entry < step.entry <= number)

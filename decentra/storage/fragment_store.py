@@ -1,15 +1,18 @@
 """Holds one fragment's committed weights in memory, and the files needed to rebuild them.
 
-A fragment is a part of the model that is synchronised as a unit. Its committed weights are the
-result of applying the updates in the run's log. The disk holds two checkpoints and every update
-since the older one. All peers add dense updates (including zeros) element-wise in fp32, so their
-weights are bit-identical.
+A fragment is a group of parameters that is synchronised as a unit. Its committed weights are its
+part of the global model: the result of applying all updates in the run log. All peers add the
+updates as dense fp32 tensors, so their weights are bit-identical.
+
+The disk holds two checkpoints and every update since the older one. Updates are stored in
+compressed form, as packets. Each file is a blob, named by the digest (hash) of its contents and
+pinned (reference-counted) while it is needed.
 
 A `FragmentStore` is immutable: a method that changes the weights returns a new store. To save
 memory, the new store may reuse the old store's tensor, which invalidates the old store. The methods
-block, so they run in the worker thread. No network.
+block, so call them from a worker thread.
 
-Shapes: N elements of a fragment.
+Shape suffixes: N is the number of elements in a fragment.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from decentra.storage.files import BlobStore
 from decentra.storage.fragment_files import AppliedUpdate, Checkpoint, FragmentFiles
 from decentra.storage.mapped import mapped_zeros
 
-# In a sync run, all fragments have their checkpoints at the same rounds.
+# The checkpoint interval in a synchronous run, where all fragments are checkpointed together.
 ROUNDS_PER_CHECKPOINT = 8
 MAX_UPDATES_PER_CHECKPOINT = 64
 # A checkpoint is also taken when the total size of the updates reaches both the size of the weights
@@ -76,7 +79,7 @@ class FragmentStore:
     """One fragment's committed weights. Start with `empty`, then call `load` or `overwrite`.
 
     Attributes:
-        fragment: The fragment's layout.
+        fragment: The fragment's tensor names and shapes.
         blobs: The store that holds the checkpoints and updates.
         options: How the store uses memory and disk.
         files: The files from which the weights can be rebuilt. They are pinned in `blobs`.
@@ -142,7 +145,8 @@ class FragmentStore:
         if self.is_empty:
             values_N = self._place(values_N)
         else:
-            # Copy in place, because the caller keeps the old tensor alive until its job finishes.
+            # Copy in place to save memory. The caller still references the old tensor, so replacing
+            # it would keep two copies alive.
             values_N = self.values_N.copy_(values_N)
         return FragmentStore(
             self.fragment, self.blobs, self.options, files, values_N, digest=digest, entry=entry
@@ -181,7 +185,8 @@ class FragmentStore:
         """
         self.blobs.put(step.update, packet)
         if self.options.is_storage_peer:
-            # The other peers may delete their weights once the host has applied the last update.
+            # This may become the only copy: other peers may delete their weights once the host has
+            # applied the run's last update.
             self.blobs.sync(step.update)
         self.blobs.pin(step.update)
 
@@ -304,7 +309,7 @@ class FragmentStore:
 
 
 def read_weights(blobs: BlobStore, fragment: Fragment, digest: Digest) -> Tensor | None:
-    """Returns stored weights, fp32 [N], or None if their file is missing or damaged."""
+    """Returns stored weights, fp32 [N], or None if their file is missing or corrupt."""
     blob = blobs.read(digest)
     return None if blob is None else decode_weights(fragment, blob)
 
@@ -312,7 +317,7 @@ def read_weights(blobs: BlobStore, fragment: Fragment, digest: Digest) -> Tensor
 def add_updates(
     blobs: BlobStore, fragment: Fragment, values_N: Tensor, steps: Sequence[AppliedUpdate]
 ) -> list[int]:
-    """Adds stored updates to weights in place, up to the first one that is missing or damaged.
+    """Adds stored updates to weights in place, up to the first one that is missing or corrupt.
 
     Returns:
         The size in bytes of each update that was added.
@@ -331,7 +336,7 @@ def decode_weights(fragment: Fragment, blob: Buffer) -> Tensor:
     """Returns the weights in a checkpoint, fp32 [N].
 
     Args:
-        fragment: The fragment's layout.
+        fragment: The fragment's tensor names and shapes.
         blob: Little-endian fp32 values.
 
     Raises:

@@ -1,7 +1,8 @@
-"""Retains the host's files for past rounds of a synchronous run and for rollbacks. No network.
+"""Retains the files that the host needs to roll a synchronous run back to an earlier round.
 
-No weights are copied. Instead, the initial weights and the updates listed in the log are pinned in
-the blob store, which prevents their deletion.
+Any past round can be rebuilt from the initial weights and the updates listed in the run log, so no
+weights are copied. Instead, these files are pinned in the blob store. That store holds
+content-addressed files, and deletes a file when its last pin is released.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ class KeptRounds:
         """Pins the weights that the enclosed block rebuilds and stores for a rollback.
 
         The weights stay pinned until the next `restoring` block succeeds. The checkpoints and
-        updates in `index` are pinned only during the block, because the run continues meanwhile and
-        could delete them.
+        updates in `index` are pinned only during the block. Training continues meanwhile, and could
+        otherwise garbage-collect them.
         """
         digests = list(index.weights.values())
         self._blobs.pin(*digests, *index.digests)

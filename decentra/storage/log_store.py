@@ -1,6 +1,8 @@
-"""Stores the host's log in a SQLite file, which is locked by a single process.
+"""Stores the run log in a SQLite file on the host. Only one process can open the file at a time.
 
-Entries are compressed with zlib. They are mostly hexadecimal text, and shrink to less than half.
+The run log is the signed, append-only record of a run's updates and membership changes. Some
+entries are snapshots of the complete run state, so a restarting host can resume from the latest
+snapshot. Entries are mostly hexadecimal text, and zlib compresses them to less than half.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ ENTRIES_PER_READ = 256
 
 _APPLICATION_ID = 0x44454354  # "DECT"
 _FORMAT = 21
-# A row of `line` is a log entry. `is_beginning` marks the snapshots.
+# The table `line` has one row per log entry. The column `is_beginning` is true for snapshots.
 _SCHEMA = (
     "CREATE TABLE IF NOT EXISTS line("
     "number INTEGER PRIMARY KEY, body BLOB NOT NULL, is_beginning INTEGER NOT NULL) STRICT",
@@ -44,7 +46,7 @@ class LogStore:
     Raises:
         ConfigError: The file is not accessible, is in use, or belongs to another program.
         VersionMismatch: The file has a different format version.
-        IntegrityError: The file is damaged. Any method may raise this.
+        IntegrityError: The file is corrupt. Any method may raise this.
         OSError: The disk is full. Any method may raise this.
     """
 

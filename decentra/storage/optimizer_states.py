@@ -1,9 +1,11 @@
-"""Keeps the state of the outer optimizer on the host's disk. Blocking; no network.
+"""Stores the state of the outer optimizer, such as its momentum, on the host's disk.
 
-Each state is keyed by the digest of the weights that its update produced. Whenever the run arrives
-at those weights, whether by a commit, a restart or a rollback, the matching state is used.
+The outer optimizer computes each round's update from the peers' deltas. It has a separate state for
+each fragment (a group of parameters that is synchronised as a unit). A state is keyed by the digest
+(hash) of the weights after its update, so the matching state is also found after a restart or a
+rollback. All methods block.
 
-Shapes: N elements of a fragment, S state vectors.
+Shape suffixes: N is the number of elements in a fragment, and S the number of state vectors.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from decentra.protocol import serialization
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.retention import max_checkpoints
 
-NUM_RECENT_STATES = 16  # a rollback by more rounds may reset the optimizer
+NUM_RECENT_STATES = 16  # Rolling back more rounds than this may reset the optimizer.
 
 
 def max_states(manifest: Manifest) -> int:
@@ -46,7 +48,7 @@ class OptimizerStates:
     blobs: BlobStore
 
     def pin(self, fragments: Iterable[FragmentId]) -> None:
-        """Pins the states saved by an earlier process. Call this once, before `add`."""
+        """Protects previously saved states from garbage collection. Call once, before `add`."""
         for fragment in fragments:
             self.blobs.pin(*self.index_of(fragment).values())
 
@@ -74,7 +76,7 @@ class OptimizerStates:
 
         Args:
             fragment: The fragment's id.
-            needed: The digests of the weights whose states must be kept.
+            needed: The keys (weight digests) of the states to keep.
             weights: The digest of the weights after the update that is about to be committed.
             state: The digest of the optimizer state after that update.
 

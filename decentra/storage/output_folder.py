@@ -1,8 +1,8 @@
-"""Manages a command's output folder, in which the user may also keep their own files.
+"""Manages a command's output folder without overwriting the user's own files.
 
-A command accepts a folder that is new, empty, or was written by the same command before. It records
-the files that it writes in a list. The next time, it deletes only listed files, and only if they
-have not been modified.
+The folder must be new, empty, or a previous output of the same command. The command records the
+files that it writes in `LIST_FILE`. When it runs again, it deletes only the listed files, and only
+if they have not been modified.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class OutputFolder:
             names: The files and folders in `root` that the block writes.
 
         Raises:
-            ConfigError: The user has a file at or below one of these names. Nothing is deleted.
+            ConfigError: One of these names conflicts with a file of the user's. Nothing is deleted.
         """
         self._check_free(names)
         self._delete_listed()
@@ -101,7 +101,7 @@ class OutputFolder:
             self._write_list(file for file in files if file.name.partition("/")[0] in names)
 
     def _check_free(self, names: Collection[str]) -> None:
-        """Raises ConfigError if a user's file is at, above or below one of these paths.
+        """Raises ConfigError if a user's file equals, is a parent of, or is inside these paths.
 
         The comparison is case-insensitive, like the default macOS file system.
         """

@@ -1,4 +1,14 @@
-"""The format of a peer's state file, which records the weights in its directory. No network."""
+"""The format of a peer's state file, which lets the peer resume after a restart.
+
+Each peer keeps a replica of the global model. The state file lists the replica's files and holds
+the most recent part of the run log.
+
+Terms:
+- log: the run's signed, append-only log of updates and membership changes.
+- snapshot: a log entry that contains the complete run state.
+- fragment: a group of parameters that is synchronised as a unit.
+- blob: a file named by the digest (hash) of its contents.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +31,16 @@ _FIRST_LINE = re.compile(rb"decentra state ([0-9]{1,9})\n")
 
 @dataclass(frozen=True)
 class PendingChange:
-    """A change to one fragment that is in the log, but that this peer has not applied yet.
+    """A logged change to one fragment that this peer has not applied yet.
 
     The field names are part of the state file's format.
 
     Attributes:
         fragment_state: The fragment's state after the change.
-        own_delta: This peer's newest delta of the fragment in the log at that point.
+        own_delta: This peer's latest merged delta for the fragment, as of this change.
         update: The digest of the update to apply. If it is None, the full weights are fetched.
-        is_stored: Whether the update is on this peer's disk. After a power cut, that may be the
-            only copy.
+        is_stored: Whether the update is on this peer's disk. After a power cut, this may be the
+            only surviving copy.
     """
 
     fragment_state: log.FragmentState
@@ -50,14 +60,14 @@ class PendingChange:
 
 @dataclass(frozen=True)
 class ReplicaState:
-    """The contents of the state file, from which a restarted peer resumes.
+    """The contents of the state file.
 
     Attributes:
         entries: The newest snapshot of the log and the entries after it, with their signatures.
-        files: The files of each fragment.
+        files: The stored checkpoints and updates of each fragment.
         pending: The changes that were received but not applied.
-        recent_rounds: The restore points at the ends of recent rounds.
-        checkpoints: The checkpoints of complete rounds that a host keeps.
+        recent_rounds: The recent rounds that a rollback can restore.
+        checkpoints: The full-model checkpoints. Only the host keeps these.
     """
 
     entries: tuple[bytes, ...]
@@ -67,16 +77,17 @@ class ReplicaState:
     checkpoints: tuple[RoundCheckpoint, ...] = ()
 
     def for_new_host(self, *, is_sync: bool) -> ReplicaState:
-        """Returns the state without the fields that a malicious peer could use to inject weights.
+        """Returns the parts of the state that a new host can safely adopt during a failover.
 
-        Only the log entries are signed. `recent_rounds` is kept for a synchronous run, because its
-        entries record the weight digests of all rounds.
+        Only the log entries are signed, so a malicious peer could use other fields to inject
+        weights. `recent_rounds` is kept in a synchronous run, where it can be verified against the
+        weight digests in the log.
         """
         recent_rounds = self.recent_rounds if is_sync else ()
         return ReplicaState(self.entries, self.files, recent_rounds=recent_rounds)
 
     def without_unapplied_entries(self) -> ReplicaState:
-        """Returns the state as of the last entry whose weights are all in `files`.
+        """Returns the state with the log truncated before the first unapplied entry.
 
         The snapshot is always retained, even if its weights are missing.
         """
@@ -101,7 +112,7 @@ def read_replica_state(folder: Folder) -> ReplicaState | None:
     """Returns the state in a peer's folder, or None if it has none.
 
     Raises:
-        IntegrityError: The file is damaged.
+        IntegrityError: The file is corrupt.
         VersionMismatch: The file has a different format version.
     """
     raw = folder.read(STATE_FILE)

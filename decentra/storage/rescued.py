@@ -1,7 +1,9 @@
-"""Copies of a peer's weights, for rounds that the host lost when it was restored from a backup.
+"""Saves rescue copies of a peer's weights, so that training progress can be recovered.
 
-Each copy is a complete state directory, so `decentra pull` and `decentra host --take-over` accept
-it. Blobs are hard links where the file system allows that. All functions block.
+A host that is restored from a backup loses its latest rounds. A peer that has those rounds saves a
+copy of its state before it follows the restored host. Each copy is a complete state directory, so
+`decentra pull` and `decentra host --take-over` accept it. Checkpoint and update files (blobs) are
+hard-linked where the file system allows it. All functions block.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ _DRAFT_DIR = "draft"
 
 @dataclass(frozen=True)
 class RescuedCopy:
-    """Identifies a copy by its round number and the last commit in its log."""
+    """Identifies a copy by its round number and the id of its last committed update."""
 
     num_rounds: Count
     commit: CommitId

@@ -1,9 +1,9 @@
-"""The retention policy that decides for which rounds the host keeps a checkpoint. No I/O.
+"""The retention policy for the host's checkpoints. This module performs no I/O.
 
-A synchronous run keeps the rounds that its peers validate, because one of them becomes the result.
-An asynchronous run keeps checkpoints most densely near the newest round, to recover from a loss
-spike. If peers train repeatedly on their own data, it keeps equally many near the start, in case
-the model overfits.
+A synchronous run keeps the rounds at which peers compute validation losses, because one of these
+rounds is selected as the final model. An asynchronous run keeps checkpoints most densely near the
+newest round, so that it can be rolled back after a loss spike. If peers train on their own data
+rather than a public dataset, the model may overfit, so equally many early checkpoints are kept.
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ from collections.abc import Collection
 from decentra.config import Manifest
 from decentra.protocol import results
 
-MIN_ROUNDS_APART = 4  # the checkpoint interval of an asynchronous run, before thinning
+MIN_ROUNDS_APART = 4  # The checkpoint interval of an asynchronous run, before old ones are pruned.
 MIN_CHECKPOINTS = 6
 MAX_CHECKPOINTS = 32
-BUDGET_BYTES = 4e9  # the disk budget, which determines the count within these limits
-COPIES_PER_CHECKPOINT = 2  # in model sizes: the base weights, plus updates up to the same size
-EVEN_ROUNDS = 32  # within this distance from either end, checkpoints are about evenly spaced
+BUDGET_BYTES = 4e9  # The disk budget. It sets the number of checkpoints, within the limits above.
+# A checkpoint takes up to twice the size of the weights: one full copy, plus later updates.
+COPIES_PER_CHECKPOINT = 2
+# Checkpoint spacing is roughly uniform within this many rounds of the newest (or first) round, and
+# grows with the distance beyond that.
+EVEN_ROUNDS = 32
 
 
 def max_checkpoints(manifest: Manifest) -> int:
@@ -49,7 +52,7 @@ def rounds_to_keep(manifest: Manifest, numbers: Collection[int]) -> list[int]:
 
 
 def _most_crowded(numbers: list[int], *, may_overfit: bool) -> int:
-    """Returns the round whose neighbours are closest, on a logarithmic scale."""
+    """Returns the checkpoint to prune: the one that leaves the smallest gap on a log scale."""
     newest = numbers[-1]
 
     def position(number: int) -> float:

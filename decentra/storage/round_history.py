@@ -1,4 +1,9 @@
-"""Tracks which updates rebuild each completed round of a synchronous run. No network."""
+"""Tracks the updates that are needed to rebuild each completed round of a synchronous run.
+
+The host uses this history for rollbacks. It is derived from the run log, the append-only record of
+all updates. Each round has one update per fragment (a group of parameters that is synchronised as a
+unit). Updates and weights are identified by their digests (hashes).
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ class RoundHistory:
     """The rounds that can be rebuilt by applying logged updates to the initial weights.
 
     The history stops when the updates exceed `rounds.history_bytes`, or at a gap in the log, such
-    as after a take-over. For an asynchronous run, it contains only round 0.
+    as after a failover to a new host. For an asynchronous run, it contains only round 0.
     """
 
     def __init__(self, manifest: Manifest) -> None:
@@ -47,7 +52,7 @@ class RoundHistory:
                 self._append(number, entry.updates)
             case log.Rollback() if entry.round is not None:
                 del self._rounds[entry.round + 1 :]
-            case log.Snapshot():  # a new host process may have fewer or different rounds
+            case log.Snapshot():  # After a host restart, the rounds may be fewer or different.
                 del self._rounds[len(entry.closed_rounds) + 1 :]
                 for closed in reversed(entry.closed_rounds[: len(self._rounds) - 1]):
                     if closed.weights == log.digest_of_all(self._rounds[-1].weights):
@@ -61,7 +66,7 @@ class RoundHistory:
         return [step.update for step in self._rounds[number].steps.values()]
 
     def point_of(self, number: int) -> RestorePoint:
-        """Returns the restore point at the end of round `number`."""
+        """Returns the rollback target that identifies the weights after round `number`."""
         historic = self._rounds[number]
         entry = max((step.entry for step in historic.steps.values()), default=1)
         return RestorePoint(number, entry, log.digest_of_all(historic.weights))
@@ -90,8 +95,8 @@ class RoundHistory:
 def read_history(manifest: Manifest, store: LogStore) -> RoundHistory:
     """Builds the history from a host's log, up to the first corrupt entry. Blocks.
 
-    Signatures are not verified, so callers must check the weights against
-    `RunState.weights_of_round`.
+    Signatures are not verified, so callers must check the resulting digests against the verified
+    run state (`RunState.weights_of_round`).
     """
     history = RoundHistory(manifest)
     number = 0

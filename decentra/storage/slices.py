@@ -1,8 +1,10 @@
-"""Stores the slices of a synchronous run's current round on the host. Blocking; no network.
+"""Stores the deltas for the current round of a synchronous run on the host's disk.
 
-A slice is one peer's local steps for one round, delivered as one delta packet per fragment. The
-packets are kept in a separate blob store, because the main store serves its files to all peers.
-Each participant has one index file that lists its packets: a checksum line followed by JSON.
+A slice is one trainer's contribution to one round. It has one delta per fragment (a group of
+parameters that is synchronised as a unit), and each delta is serialised and compressed as a packet.
+The packets go into a separate content-addressed blob store, because any peer can download from the
+main one. Each trainer has an index file that lists its packets: a checksum line followed by JSON.
+All functions block.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class StoredSlice:
     Attributes:
         peer: The trainer that sent the slice.
         data_size: The dataset size that the trainer had declared for this slice.
-        position: The host's newest log entry when the slice arrived.
+        position: The position of the run log when the slice arrived.
         deltas: One delta per fragment.
     """
 
@@ -58,12 +60,12 @@ def write_packets(blobs: BlobStore, packets: Sequence[bytes]) -> list[Digest]:
 
 
 def read_packets(blobs: BlobStore, deltas: Sequence[StoredDelta]) -> list[bytes | None]:
-    """Returns the packet of each delta, or None for one that is missing or damaged."""
+    """Returns the packet of each delta, or None for one that is missing or corrupt."""
     return [blobs.read(delta.packet) for delta in deltas]
 
 
 def write_slice(folder: Folder, blobs: BlobStore, name: str, stored: StoredSlice) -> None:
-    """Durably stores the named participant's slice, replacing its previous slice.
+    """Durably stores the slice of the trainer `name`, replacing its previous slice.
 
     Raises:
         OSError: The disk is full.
@@ -74,7 +76,7 @@ def write_slice(folder: Folder, blobs: BlobStore, name: str, stored: StoredSlice
 
 
 def read_slice(folder: Folder, blobs: BlobStore, name: str) -> StoredSlice | None:
-    """Returns the slice of the participant with this name, or None if there is none.
+    """Returns the slice of the trainer `name`, or None if there is none.
 
     Raises:
         RejectedPayload: The index file or one of the packets is corrupt.
@@ -92,5 +94,5 @@ def read_slice(folder: Folder, blobs: BlobStore, name: str) -> StoredSlice | Non
 
 
 def slice_file(name: str) -> str:
-    """Returns the name of a participant's index file."""
+    """Returns the name of a trainer's index file."""
     return f"slice-{digest_of(name.encode())[:32]}"

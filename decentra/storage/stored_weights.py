@@ -1,6 +1,10 @@
-"""Finds the newest weights stored in the directory of a host or a peer. No network.
+"""Finds the newest weights stored in the directory of a host or a peer.
 
-This module never writes to the directory, so it is safe to use on a backup or concurrently.
+Weights are stored per fragment (a group of parameters that is synchronised as a unit), as a
+checkpoint plus later updates. The directory's state file lists these files, but may lag behind the
+run log, the signed record of all updates.
+
+This module never writes to the directory, so it is safe to use on a backup or a running peer.
 """
 
 from __future__ import annotations
@@ -32,8 +36,8 @@ def newest_on_disk(
         has_blob: Returns whether an update is on disk.
 
     Returns:
-        `files` extended with the additional updates, and the fragment state after those updates. If
-        that state is older than `newest`, it still has the token counts of `newest`.
+        `files` extended with the additional updates, and the fragment state after those updates.
+        The token counts are always copied from `newest`, even if some updates are missing.
 
     Raises:
         IntegrityError: The files contradict the entries.

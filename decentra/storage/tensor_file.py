@@ -1,7 +1,7 @@
 """Writes and reads checksummed safetensors files, one tensor at a time.
 
-The safetensors writer needs all tensors in host memory at once, which the memory plan of a peer
-with a large GPU does not allow for.
+The standard safetensors writer needs all tensors in CPU memory at once. A peer with a large GPU may
+not have that much CPU memory to spare.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from torch import Tensor
 from decentra.errors import IntegrityError
 from decentra.ids import Buffer
 
-CHECKSUM = "crc32"  # the last tensor; it covers all bytes of the file before it
+CHECKSUM = "crc32"  # The name of the last tensor, a checksum of all preceding bytes.
 CHECKSUM_BYTES = 4
 HEADER_LENGTH_BYTES = 8
 READ_BYTES = 1 << 20
@@ -49,7 +49,7 @@ def open_tensors(path: Path) -> safe_open:
     """Verifies the checksum of a file from `encode_tensors`, and opens it with safetensors.
 
     Raises:
-        IntegrityError: The file is damaged.
+        IntegrityError: The file is corrupt.
         OSError: The file cannot be read.
     """
     checksum = 0
