@@ -1,5 +1,9 @@
 """The exceptions that decentra raises, grouped by cause, and helpers for reporting errors.
 
+The descriptions below use these terms. The averaging service is the coordinator (a gRPC server) on
+the host. It writes the run log, a signed, append-only log of updates and membership changes. A term
+is one host process's tenure, as in Raft. The manifest is the run's immutable configuration.
+
 Each exception class defines the exit code of a command that fails with that exception.
 """
 
@@ -112,8 +116,8 @@ class Revoked(Refused):
 class NotAdmitted(Refused):
     """The averaging service has no record of this peer.
 
-    Either the peer never joined, or the host was restored from a backup that predates its
-    admission.
+    Either the peer never joined, or the host was restored from a backup made before the peer
+    joined.
     """
 
 
@@ -125,7 +129,7 @@ class DuplicateProcess(Refused):
 
 
 class LogBehind(Refused):
-    """The averaging service requests this peer's log, which may be ahead of the service's log."""
+    """The averaging service is missing log entries that this peer has, and requests them."""
 
 
 class StillStarting(Refused):
@@ -154,7 +158,7 @@ class LogForked(IntegrityError):
 
 
 class RejectedPayload(IntegrityError):
-    """A packet, record or message from another machine failed validation.
+    """A delta, update, record or message from another machine failed validation.
 
     Attributes:
         reason: One of `digest`, `signature`, `signer`, `purpose`, `run`, `expired`, `expiry`,
@@ -178,7 +182,7 @@ class VersionMismatch(DecentraError):
 
 
 class ManifestMismatch(DecentraError):
-    """The two sides have different manifests, or differ in an item that the manifest specifies.
+    """Two machines disagree on the manifest, or on something that the manifest specifies.
 
     Args:
         ours: The local value.

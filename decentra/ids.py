@@ -1,5 +1,10 @@
 """Identifier types and helpers for digests, peers, modules and fragments.
 
+A digest is a content hash. A module is a group of parameters with a common role, such as the dense
+layers, the routers or a range of MoE experts; it is not a `torch.nn.Module`. Each module is split
+into fragments, which are synchronised as units. A run is identified by the digest of its manifest
+(its immutable configuration).
+
 Each identifier has a distinct type, so that the type checker catches mistakes such as passing a
 peer id in place of a digest.
 """
@@ -56,14 +61,14 @@ _EXPERT_PREFIX = "expert."
 
 @dataclass(frozen=True, slots=True)
 class Party:
-    """The identity of an admitted caller, used for resource budgets and revocation checks.
+    """The identity of an authenticated caller, used for resource quotas and revocation checks.
 
     Attributes:
         peer: The caller's peer id, or empty if the caller has presented only an invite.
         invite: The id of the caller's invite, or empty if the caller connected without one.
         is_observer: Whether the caller has read-only access.
         lender: The peer that delegated its credentials to the caller, if any.
-        has_budget: Whether the caller has a dedicated resource budget. The server that handles
+        has_budget: Whether the caller has a dedicated resource quota. The server that handles
             the call sets this flag.
     """
 
@@ -75,10 +80,10 @@ class Party:
 
     @property
     def holder(self) -> str:
-        """The name of the resource budget that this caller is charged to.
+        """The name of the resource quota that this caller is charged to.
 
-        Callers without a dedicated budget share a budget per invite, because anyone can generate
-        new keys.
+        Callers without a dedicated quota share one quota per invite. A quota per key would be easy
+        to evade by generating new keys.
         """
         if self.has_budget:
             return self.peer
@@ -147,7 +152,7 @@ def experts_of(module: ModuleId) -> tuple[int, ...]:
         return ()
     first, _, last = module.removeprefix(_EXPERT_PREFIX).partition(".")
     experts = range(int(first), int(last or first) + 1)
-    return tuple(experts[:MAX_EXPERTS])  # The module id may come from a malicious host.
+    return tuple(experts[:MAX_EXPERTS])  # Capped, since a malicious host could send a huge range.
 
 
 def is_trained(module: ModuleId, experts: Collection[int]) -> bool:

@@ -1,7 +1,11 @@
 """Checks whether a run is feasible for volunteers with gaming GPUs and home internet connections.
 
-The checks use assumed hardware rather than measurements, so problems are reported as warnings and
-never as errors. An expert share is the set of MoE experts that one peer trains.
+`decentra init` runs these checks on the manifest (the run's immutable configuration) of a recipe
+run, which is a run that uses the built-in training script. The checks use assumed hardware rather
+than measurements, so problems are reported as warnings and never as errors.
+
+An expert share is the set of MoE experts that one peer trains. The budget is the number of tokens
+or rounds after which the run stops. In identifiers, "passes" means epochs.
 """
 
 from __future__ import annotations
@@ -64,18 +68,18 @@ def _smallest_workload(manifest: Manifest, num_experts: int) -> forecast.Workloa
 
 
 def min_gpu_bytes(manifest: Manifest, num_experts: int) -> float:
-    """Returns the minimum GPU memory for training `num_experts` experts on one full-length row."""
+    """Returns the minimum GPU memory to train `num_experts` experts on one max-length sequence."""
     workload = _smallest_workload(manifest, num_experts)
     return forecast.peer_memory(manifest, workload).device_bytes / forecast.USABLE_DEVICE_FRACTION
 
 
 def min_share(manifest: Manifest) -> int:
-    """Returns the minimum number of experts per expected peer needed to cover all experts."""
+    """Returns the experts per peer if all experts are split evenly among the expected peers."""
     return math.ceil(manifest.model.num_experts / forecast.expected_peers(manifest))
 
 
 def expected_share(manifest: Manifest) -> int:
-    """Returns the number of experts per peer, including unassigned experts it must take over."""
+    """Returns the number of experts per peer, including any that would otherwise be untrained."""
     if manifest.placement.has_fixed_shares:
         return manifest.experts_per_peer
     return max(manifest.experts_per_peer, min_share(manifest))

@@ -1,8 +1,16 @@
 """Estimates a run's memory, disk, network traffic and time, and derives its round interval.
 
-All estimates are computed from the manifest. `tests/bench/LOG.md` compares them with
-measurements. A peer's expert share is the set of MoE experts that it trains. Its sidecar is the
-process that handles networking for the trainer.
+All estimates are computed from the manifest, the run's immutable configuration.
+`tests/bench/LOG.md` compares them with measurements.
+
+Terms:
+    Share: The subset of MoE experts that a peer trains.
+    Sidecar: The networking process next to the trainer. It holds a copy of the global model.
+    Fragment: A group of parameters that is synchronised as a unit.
+    Reducer: The peer or host that aggregates a fragment's deltas into an update.
+    Codec: A compression scheme for deltas and updates, either dense (quantised) or sparse (top-k).
+    Recipe: The built-in training script.
+    Open port: A port that accepts incoming connections. A peer needs one to forward updates.
 """
 
 from __future__ import annotations
@@ -33,13 +41,14 @@ from decentra.storage.retention import COPIES_PER_CHECKPOINT, max_checkpoints
 
 FLOAT_BYTES = 4
 BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # Includes quantization scales.
-SPARSE_SHARE = 0.85  # Typical size of a sparse packet as a fraction of its maximum size.
+SPARSE_SHARE = 0.85  # Typical size of a sparse delta as a fraction of its maximum size.
 HOUR_S = 3600.0
 ANY_EXPERT = expert_module(0)
 USUAL_NUM_PEERS = 4  # Default number of peers in pretraining, and default number of expert shares.
 MIN_ROUND_S = 0.1  # Messaging overhead per round, regardless of model size.
 NOTABLE_DELAY_S = 1.0  # Extra time per round that triggers a warning.
-# Models of at least this width need lower learning rates than narrower models.
+# Full fine-tuning of a model with at least this hidden size triggers a warning if the learning rate
+# exceeds `MAX_TUNING_LR`. Smaller models tolerate higher learning rates.
 LARGE_HIDDEN_SIZE = 256
 MAX_TUNING_LR = 2e-4
 SFT_TILE_TOKENS = 4096  # TRL computes logits in tiles of this size.
@@ -56,15 +65,16 @@ MAX_HOST_THREADS = 8
 # The following constants are numbers of fp32 copies of the respective tensors.
 HOST_THREAD_COPIES = 12.0  # Working memory for the fragment that one thread processes (estimated).
 TRAINER_COPIES = 4.0  # Weights, gradients and two optimizer moments.
-SIDECAR_COPIES = 2.0  # Committed weights and the buffers that the trainer copies into.
+SIDECAR_COPIES = 2.0  # The global weights, and buffers that receive the trainer's local weights.
 DISK_COPIES = 5.0  # Two checkpoints, later updates and a checkpoint being written (measured: 4.7).
-OPTIMIZER_DISK_COPIES = 4.0  # Two moments each in the saved file and the file being written.
+OPTIMIZER_DISK_COPIES = 4.0  # Two Adam moments, in both the old file and its replacement.
 # The host also stores the initial weights and the weights from the last rollback.
 HOST_DISK_COPIES = DISK_COPIES + 2.0
 LOGITS_COPIES = 3.0  # Logits, softmax output and softmax gradient.
 SCORES_COPIES = 2.5  # Temporary copies of one layer's attention scores (estimated).
 PREFETCHED_LAYERS = 2  # The device holds this many layers of offloaded experts.
-# The larger projection has two thirds of a layer's expert weights and is dequantized to 16 bits.
+# Temporary bytes per expert weight in a layer. One projection is dequantized to 16 bits at a time,
+# and the larger one (gate and up) has two thirds of the weights.
 UNPACKED_BYTES_PER_WEIGHT = 2 * 2 / 3
 UNPACKED_COPIES_OF_WHOLE_WEIGHTS = 3  # Frozen matrices, trainable matrices and their gradients.
 QUANTIZING_COPIES = 4.0  # Copies of one matrix while bitsandbytes quantizes it on a CPU.
@@ -75,12 +85,11 @@ HEAP_FACTOR = 1.5  # Overhead from CPU heap fragmentation caused by activations.
 FLOPS_PER_TOKEN_AND_PARAMETER = 6
 GPU_FLOPS_PER_S = 2e13  # Assumed throughput of a gaming GPU (not measured).
 GPU_MIN_STEP_S = 0.02  # Assumed minimum step time of a gaming GPU (not measured).
-# Host CPU time per round on one 2 GHz server core. See "the host's CPU" in tests/bench/LOG.md.
+# Host CPU time per round on one 2 GHz server core, as measured in tests/bench/LOG.md.
 HOST_S_PER_WEIGHT = 45e-9
 HOST_S_PER_SPARSE_BYTE = 160e-9  # Per delta.
 HOST_S_PER_DENSE_VALUE = 10e-9  # Per delta (estimated).
-# Fraction of the host's CPU time that cannot be parallelised. See "rows, arithmetic and the
-# host's cores" in tests/bench/LOG.md.
+# Fraction of the host's CPU time that cannot be parallelised, as measured in tests/bench/LOG.md.
 HOST_SERIAL_FRACTION = 0.25
 # Maximum average write rate for the recipe's optimizer state, to limit SSD wear in long runs.
 OPTIMIZER_BYTES_PER_S = 250e3
@@ -122,7 +131,7 @@ class Workload:
 
 @dataclass(frozen=True)
 class Memory:
-    """Minimum device and CPU memory of a peer, excluding mapped files and `mappable_bytes`."""
+    """A peer's minimum device and CPU memory, excluding weights that can be memory-mapped."""
 
     device_bytes: float
     host_bytes: float
@@ -365,9 +374,10 @@ def _update_over_delta(manifest: Manifest, module: ModuleId) -> float:
 def up_bytes_per_round(manifest: Manifest) -> float:
     """Estimates the maximum bytes that a peer uploads per round when it also acts as a reducer.
 
-    For a fragment that all peers train, each peer uploads its delta plus, as a reducer, the
-    equivalent of one update. The sole owner of an expert is also that expert's reducer, so it
-    uploads no delta but sends the update to all other peers.
+    For parameters that all peers train, each peer uploads its delta. It also reduces a part of
+    them and sends the result to every other peer, which adds about the size of one update. If only
+    one peer trains an expert, that peer is the expert's reducer. It uploads no delta, but sends the
+    update to all other peers.
     """
     size = manifest.model.size
     share = manifest.experts_per_peer / manifest.model.num_experts
@@ -446,8 +456,8 @@ def _written_bytes(manifest: Manifest, workload: Workload) -> float:
 def _host_written_bytes(manifest: Manifest) -> float:
     """Returns the bytes that the host writes to disk per round.
 
-    In addition to updates and checkpoints, the host writes residuals, the outer optimizer state
-    and, in a sync run, the peers' deltas.
+    In addition to updates and checkpoints, the host writes error-feedback residuals and the outer
+    optimizer state. In a sync run, it also writes the peers' deltas.
     """
     weights_bytes = manifest.model.size.trainable_bytes
     num_bytes = _logged_bytes(manifest) + _num_state_vectors(manifest) * weights_bytes
@@ -484,8 +494,8 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     Disk estimates exclude a base model in the Hugging Face Hub cache. `up_mb_per_hour` is only
     present if rounds have a minimum interval, and traffic totals are only present for sync runs.
     `first_download_bytes` applies to a peer that joins before round 1, and `late_download_bytes`
-    is the maximum for a peer that joins later. Memory estimates include `mappable_bytes`. A machine
-    without enough memory for those weights writes them to disk in every round instead.
+    is the maximum for a peer that joins later. Memory estimates include other peers' experts. A
+    machine without enough memory for those weights writes them to disk in every round instead.
     """
     workload = workload or default_workload(manifest)
     size = manifest.model.size
@@ -534,7 +544,7 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
 
 
 def expected_peers(manifest: Manifest) -> int:
-    """Returns the number of trainers that the run is configured for, or a default if unset."""
+    """Returns the number of peers that the run is configured for, or a default if unset."""
     if manifest.placement.num_shares is not None:
         return manifest.placement.num_shares
     is_finetuning = manifest.model.is_pretrained and not manifest.is_pretraining
@@ -543,16 +553,16 @@ def expected_peers(manifest: Manifest) -> int:
 
 
 def num_turns(manifest: Manifest) -> float:
-    """Returns the number of async rounds needed for every expected trainer to send one delta."""
+    """Returns the number of async rounds needed for every expected peer to send one delta."""
     num_fragments = len(manifest.initial_checkpoint) or 1
     return max(1.0, expected_peers(manifest) / turn_size(num_fragments))
 
 
 def host_bytes_per_interval(manifest: Manifest) -> float:
-    """Returns the bytes that an async run's host uploads while each trainer contributes one delta.
+    """Returns the bytes that an async run's host uploads until every peer has sent one delta.
 
-    With many trainers, only a subset contributes to each round, but every round's update is sent
-    to all trainers.
+    With many peers, only a subset contributes to each round (partial participation), but every
+    round's update is sent to all peers.
     """
     update_bytes = _round_traffic(manifest, manifest.experts_per_peer)["host_up_bytes_per_round"]
     return num_turns(manifest) * expected_peers(manifest) * update_bytes
@@ -562,7 +572,7 @@ def host_bytes_per_interval(manifest: Manifest) -> float:
 
 
 def newcomer_download_s(manifest: Manifest) -> float:
-    """Returns the seconds that the host needs to upload `newcomer_bytes`."""
+    """Returns the seconds that the host needs to send the weights and files to a new peer."""
     return newcomer_bytes(manifest) / bytes_per_s(manifest.rounds.host_uplink)
 
 
@@ -600,7 +610,7 @@ def host_core_s(manifest: Manifest) -> float:
 
 
 def host_round_s(manifest: Manifest) -> float:
-    """Returns the seconds that the host needs to upload `host_bytes_per_interval`."""
+    """Returns the host's upload time in seconds for the period in which each peer sends a delta."""
     return host_bytes_per_interval(manifest) / bytes_per_s(manifest.rounds.host_uplink)
 
 
@@ -653,7 +663,8 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
         return manifest
     up_bytes_per_s = bytes_per_s(rounds.up)
     min_interval_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
-    # Without `codec.error_decay`, the final deltas are not sparsified and are therefore larger.
+    # The straggler timeout must cover the last round. Unless `codec.error_decay` is set, that round
+    # uses a dense codec, so its deltas are larger.
     with_dense_codec = manifest.model_copy(update={"codec": CodecSpec(name=DENSE_CODEC)})
     last_round_bytes = up_bytes_per_round(with_log_sizes(with_dense_codec, layout))
     longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))

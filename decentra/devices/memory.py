@@ -25,7 +25,7 @@ def check_resources(manifest: Manifest, folder: Path, disk_bytes: int, memory_by
     """Checks that this machine has enough disk space and memory before a run is downloaded.
 
     Args:
-        manifest: The run's manifest.
+        manifest: The run's configuration, used to name the run in error messages.
         folder: Directory in which the run's files will be stored.
         disk_bytes: Minimum disk space required in `folder`.
         memory_bytes: Minimum memory required.
@@ -63,7 +63,8 @@ def free_memory_bytes(groups: Path = OWN_CGROUPS_FILE, cgroups: Path = CGROUP_RO
 
     data_limit, _ = resource.getrlimit(resource.RLIMIT_DATA)
     if data_limit != resource.RLIM_INFINITY:
-        limits.append(data_limit * 3 // 4)  # A trainer reserves a quarter without ever using it.
+        # The limit also counts reserved but unused memory, about a quarter of a trainer's total.
+        limits.append(data_limit * 3 // 4)
     address_space_limit, _ = resource.getrlimit(resource.RLIMIT_AS)
     if address_space_limit != resource.RLIM_INFINITY:
         only_reserved_bytes = usage.vms - usage.rss

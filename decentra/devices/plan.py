@@ -1,7 +1,8 @@
-"""Plans the devices, precision, parallelism and micro-batch size with which a peer trains.
+"""Chooses a peer's training devices, precision, parallelism and micro-batch size.
 
-The planner takes a hardware description as input and performs no I/O. It selects the first
-configuration that fits in free memory, applying these memory savings in order:
+The planner takes a hardware description and the manifest (the run's immutable configuration), and
+performs no I/O. It selects the first configuration that fits in free memory, applying these memory
+savings in order:
 
 1. Use activation checkpointing and smaller micro-batches with gradient accumulation.
 2. Reduce the precision of frozen weights, unless the run specifies a precision.
@@ -12,8 +13,8 @@ configuration that fits in free memory, applying these memory savings in order:
 The batch size per rank and step is set by the run and does not depend on the micro-batch size.
 
 Memory estimates can be too low, so each plan specifies a *fallback*: the next configuration that
-needs less memory. Fallbacks use activation checkpointing, and their indices do not depend on the
-amount of free memory.
+needs less memory. Fallbacks use activation checkpointing. They are identified by an index that does
+not depend on the amount of free memory, so the index is still valid after a restart.
 
 A peer's expert share is the set of MoE experts that it trains. All other experts are frozen.
 """
@@ -45,9 +46,9 @@ from decentra.runtime.units import format_gib
 Precision = Literal["fp32", "bf16", "fp16"]
 Strategy = Literal["single", "ddp", "fsdp"]
 
-MAX_ACTIVATIONS_FRACTION = 0.25  # Checkpoint activations that exceed this fraction of free memory.
+MAX_ACTIVATIONS_FRACTION = 0.25  # Use checkpointing if activations need more of the free memory.
 MIN_EFFICIENT_TOKENS = 2048  # Prefer activation checkpointing to micro-batches with fewer tokens.
-MIN_PEER_FRACTION = 0.6  # Skip devices with less than this fraction of the largest free memory.
+MIN_PEER_FRACTION = 0.6  # Skip GPUs with less free memory than this, relative to the best GPU.
 
 
 @dataclass(frozen=True)
@@ -57,8 +58,8 @@ class Machine:
     Attributes:
         free_bytes: CPU memory available to this peer, in bytes.
         accelerators: Accelerators available to this peer.
-        visibility: Environment variables with which a scheduler or the user restricted the
-            visible devices, or an empty string.
+        visibility: The environment variables that restrict the visible devices, such as
+            CUDA_VISIBLE_DEVICES, or an empty string.
     """
 
     free_bytes: int
@@ -75,7 +76,7 @@ class PlanRequest:
         bits: Bit width of frozen weights. This overrides the run's setting and is used even if
             the model is not expected to fit in memory.
         num_experts: Number of experts that this peer trains.
-        batch_size: Number of rows per rank and step.
+        batch_size: Number of examples per rank and step.
         length: Maximum sequence length in tokens.
         is_checkpointed: Whether to use activation checkpointing.
         num_ranks: Total number of ranks across all nodes. Defaults to one per device.
@@ -106,7 +107,7 @@ class DevicePlan:
         precision: Compute dtype for matrix multiplications. Trainable weights stay in fp32.
         strategy: Parallelism strategy: a single rank, DDP or FSDP2.
         num_ranks: Total number of training processes across all nodes.
-        micro_batch_size: Number of rows per forward pass on each rank.
+        micro_batch_size: Number of examples per forward pass on each rank.
         accumulation_steps: Number of gradient accumulation steps per batch.
         workload: Memory-related settings, such as the bit width and placement of frozen weights
             and activation checkpointing.
@@ -147,7 +148,7 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
     if not candidates:
         raise ConfigError(
             "FSDP2 needs accelerators, and cannot shard quantised weights or the frozen experts "
-            "below an adapter: use --strategy ddp"
+            "of an adapter run: use --strategy ddp"
         )
     preferred = candidates[0]
     is_checkpointed = request.is_checkpointed is not False
@@ -208,10 +209,11 @@ def best_workload(machine: Machine, manifest: Manifest, request: PlanRequest) ->
 def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) -> int:
     """Returns the number of experts for a new peer: the run's default, or fewer to fit in memory.
 
-    Training fewer experts is preferred to offloading, and to 4-bit quantization if the run is
-    sensitive to it. With fixed shares, the minimum is an even split across peers, so that every
-    expert has an owner. Otherwise, the minimum is one expert group. If the minimum does not fit
-    either, this function returns the run's default and `plan_device` raises an error.
+    Training fewer experts is preferred to offloading. It is also preferred to 4-bit quantization if
+    that would hurt the run's accuracy. If experts are assigned permanently, the minimum is an even
+    split across peers, so that every expert has an owner. Otherwise, the minimum is one group of
+    experts that are assigned together. If the minimum does not fit either, this function returns
+    the run's default and `plan_device` raises an error.
     """
     num_usual = manifest.experts_per_peer
     if manifest.placement.has_fixed_shares:
@@ -225,7 +227,11 @@ def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) ->
 def preferred_shares(
     machine: Machine, manifest: Manifest, request: PlanRequest, sizes: Iterable[int]
 ) -> dict[int, Workload]:
-    """Returns the workload of each share size that ranks best by the `fitting_share` criteria."""
+    """Returns the best of the given expert counts, each mapped to its workload.
+
+    Counts that need no offloading rank first, followed by counts that avoid harmful 4-bit
+    quantization. All counts that tie for the best rank are returned.
+    """
     workloads = {}
     merits = {}
     for size in sizes:
@@ -386,7 +392,9 @@ def _layouts(
         return
 
     if manifest.has_experts and not manifest.is_adapter:
-        all_bits = [32]  # The Trainer wraps all experts before the peer's experts are assigned.
+        # The Trainer wraps the model before the peer's experts are assigned, so any expert may
+        # become trainable and all must stay in fp32.
+        all_bits = [32]
     strategies: list[Strategy] = [request.strategy] if request.strategy else ["ddp", "fsdp"]
     for strategy, bits in product(strategies, all_bits):
         if strategy == "ddp" or (accelerators and not _has_packed_base(manifest, bits)):
@@ -449,7 +457,7 @@ def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> Config
     )
 
 
-# ---------------------------------------------------------------- reasons
+# ---------------------------------------------------------------- Explanations for the user
 
 
 def _explain_devices(machine: Machine, request: PlanRequest, chosen: list[Accelerator]) -> str:
@@ -513,7 +521,7 @@ def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
     """Returns a warning if this peer's quantization may degrade the merged model, or "".
 
     The peer evaluates on its own quantized weights, so its loss does not reveal the degradation.
-    For experiments, see "peers with 4 bits" in tests/bench/LOG.md.
+    The experiments are in tests/bench/LOG.md.
     """
     if not manifest.is_sensitive_to_bits:
         return ""

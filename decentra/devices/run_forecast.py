@@ -1,6 +1,8 @@
 """Estimates the number of rounds, number of tokens and duration of an async pretraining run.
 
-The estimate assumes the expected number of peers, each with a gaming GPU and no open port.
+The estimate is computed from the manifest, the run's immutable configuration. It assumes that the
+expected number of peers take part, each with a gaming GPU. It also assumes that no peer accepts
+incoming connections, so the host must send every update to every peer.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class RunForecast:
 
 
 def forecast_run(manifest: Manifest) -> RunForecast | None:
-    """Returns the forecast of an async pretraining run with a budget, and None for other runs."""
+    """Returns the estimate for an async pretraining run with a budget, or None otherwise."""
     if manifest.is_sync or not manifest.is_pretraining or not manifest.stop.has_budget:
         return None
     token_flops = forecast.FLOPS_PER_TOKEN_AND_PARAMETER * manifest.model.size.active_parameters

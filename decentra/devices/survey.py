@@ -1,4 +1,9 @@
-"""Detects this machine's free memory and accelerators, and passes them to the device planner."""
+"""Detects this machine's free memory and accelerators, and passes them to the device planner.
+
+The planner (`decentra.devices.plan`) chooses the devices, precision and parallelism for a run,
+given its manifest (the run's immutable configuration). A peer may train with several ranks, one per
+GPU. It also has a sidecar, a separate process that handles networking.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,9 @@ from decentra.runtime.ranks import Ranks
 
 
 def read_machine(device: str = "auto") -> Machine:
-    """Returns this machine's free memory and accelerators. Call this after forking the sidecar.
+    """Returns this machine's free memory and accelerators.
+
+    Call this after forking the sidecar, because CUDA must not be initialised before a fork.
 
     Args:
         device: The value of `--device`. Querying an accelerator allocates memory on it, so only
@@ -65,7 +72,7 @@ def choose_ranks(manifest: Manifest, request: PlanRequest) -> tuple[int, dict[st
     machine = read_machine(request.device)
     if needs_single_rank(machine, manifest, request):
         activity.print_line(
-            "with rows of full length, the model does not fit if each GPU has a rank, "
+            "at the maximum sequence length, the model does not fit with one rank per GPU, "
             "so this peer uses one GPU; --ranks N overrides that"
         )
         request = replace(request, num_ranks=1)

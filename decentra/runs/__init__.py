@@ -1,4 +1,4 @@
 """Creates, reads and exports runs; see the subpackages `creating`, `reading` and `exporting`.
 
-The top-level modules are also used by peers, for admission, state directories and model loading.
+Peers also use the top-level modules to join a run, manage their state directory and load the model.
 """

@@ -1,4 +1,15 @@
-"""Obtains a peer's admission to a run, and connects the peer to the other peers."""
+"""Joins a peer to a run: obtains its credentials from the host, and connects it to other peers.
+
+Terms:
+    Averaging service: The coordinator (a gRPC server) on the host.
+    Admission: The signed access credential that the service issues when a peer joins.
+    Manifest: The run's immutable configuration.
+    Layout: A description of how the trainable tensors are grouped for synchronisation.
+    Blob: A content-addressed file.
+
+The key, credentials, manifest and layout are saved in the peer's state directory, so a returning
+peer can start while the host is offline.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +61,7 @@ if TYPE_CHECKING:  # hivemind is not installed on every platform
 KNOWN_PEERS_FILE = "known-peers.json"  # in a peer's state directory
 
 MAX_LAYOUT_BYTES = 64 << 20
-HOST = PeerId("the host")  # a placeholder for the host as a blob source, instead of its real id
+HOST = PeerId("the host")  # stands in for the host's peer id in a list of download sources
 GENERIC_USER_NAMES = frozenset(
     {"root", "user", "admin", "ubuntu", "debian", "ec2-user", "pi", "jovyan", "runner", "docker"}
 )
@@ -105,12 +116,12 @@ async def retry(
             await asyncio.sleep(next(pauses_s))
 
 
-# ---------------------------------------------------------------- admission
+# ---------------------------------------------------------------- Joining a run
 
 
 @dataclass
 class RunAccess:
-    """An admitted peer's connection to its run.
+    """A peer's authenticated connection to its run.
 
     Attributes:
         invite: The invite that the peer joined with.
@@ -120,7 +131,7 @@ class RunAccess:
         trust: Verifies the signatures of the run.
         client: Calls the averaging service with the peer's credentials.
         process: A random id that differs each time the peer starts.
-        is_returning: Whether an earlier process of this peer has already been admitted.
+        is_returning: Whether this peer had saved credentials from an earlier start.
         pipes: Tunnels the client's connections if the host has no open port.
     """
 
@@ -140,7 +151,7 @@ async def check_admission(
 ) -> bool:
     """Checks with the host whether `open_access` would succeed, without consuming the invite.
 
-    The arguments and exceptions are the same as for `open_access`. A peer that was admitted before
+    The arguments and exceptions are the same as for `open_access`. A peer that has joined before
     does not wait for an unreachable host.
 
     Returns:
@@ -181,7 +192,7 @@ async def open_access(
     events: EventSink,
     retry_for_s: float,
 ) -> RunAccess:
-    """Fetches and verifies a run's manifest, and requests admission for this peer.
+    """Fetches and verifies a run's manifest, and requests credentials for this peer.
 
     If the service is unreachable, a returning peer continues with the manifest and credentials on
     its disk.
@@ -197,7 +208,7 @@ async def open_access(
     Raises:
         Refused: The service does not admit this peer. Only `DuplicateProcess` is retried.
         Unreachable: The service does not answer.
-        ConfigError: The run does not fit this machine.
+        ConfigError: This machine has too little memory or disk space for the run.
     """
     key = load_or_create_key(root / KEY_FILE)
     trust = TrustChain(invite.run_id, invite.run_public)
@@ -272,11 +283,11 @@ async def _fetch_layout(manifest: Manifest, client: AveragingClient, folder: Fol
 
 
 def host_downloader(client: AveragingClient) -> Downloader:
-    """Returns a downloader that uses only `HOST`, for a client that does not have the log yet."""
+    """Returns a downloader that fetches only from the host, and so needs no list of peers."""
     return Downloader(lambda _source, request, take: client.get_blob(request, take))
 
 
-# ---------------------------------------------------------------- streams to other peers
+# ---------------------------------------------------------------- Connections to other peers
 
 
 @asynccontextmanager
@@ -331,9 +342,10 @@ def _read_known_peers(folder: Folder) -> list[str]:
 
 
 def _contact_addresses(folder: Folder) -> list[str]:
-    """Returns the peer addresses from the contacts file, which survives a killed process."""
+    """Returns the peer addresses in the contacts file, which exists even after a crash."""
     addresses: list[str] = []
     for contact in read_contacts(folder):
         if not is_hidden(contact.addresses):
-            addresses += reversed(contact.addresses)  # the address book keeps the last ones
+            # Reverse the order, because the p2p node keeps only a peer's last few addresses.
+            addresses += reversed(contact.addresses)
     return addresses

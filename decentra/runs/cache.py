@@ -1,6 +1,8 @@
-"""Locates this machine's cache of a run's model files. No network.
+"""Locates this machine's cache of a run's model files, without using the network.
 
-`decentra.runs.reading.fetch` fills the cache, and the trainer reads from it.
+`decentra.runs.reading.fetch` fills the cache, and the training process reads from it. The manifest
+(the run's immutable configuration) lists the files. "Small files" are all files other than weights,
+such as the model configuration and the tokenizer.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ def run_state_dir(run: RunId) -> Path:
 def peers_folder(run: RunId) -> Path:
     """Returns the parent directory of the peers' default state directories.
 
-    They have a separate parent because their names are chosen by the organiser.
+    Each is named after its peer, and the organiser can choose that name. A separate parent prevents
+    collisions with other directories, such as the model cache.
     """
     return run_state_dir(run) / "peers"
 

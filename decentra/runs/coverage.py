@@ -1,9 +1,17 @@
 """Reports coverage: the fraction of each peer's training that was merged into the weights.
 
-Coverage is defined for synchronous runs, in which every round merges one slice (a fixed range of
-local steps) from each peer. `status`, the web page, `join`, `pull` and the model card all display
-`report_coverage`. Commands suggested in a report use the placeholder RUN_DIR for the organiser's
-directory, which `with_folder` fills in. No I/O.
+Coverage is defined for synchronous runs. It is below 100 % if a peer missed rounds, or if its
+deltas were clipped or incomplete. `status`, the web page, `join`, `pull` and the model card all
+display the result of `report_coverage`. This module performs no I/O.
+
+Terms:
+    Slice: One peer's local steps for one round.
+    Training budget: The run's configured epochs and rounds. `decentra resume` adds another budget.
+    Counted steps: The number of steps that a peer declares, capped at a multiple of the median
+        across peers. The clipping threshold for its deltas is based on this number.
+
+Warnings may suggest commands. These contain the placeholder RUN_DIR for the organiser's directory,
+which `with_folder` fills in.
 """
 
 from __future__ import annotations
@@ -22,21 +30,21 @@ from decentra.protocol.run_state import RunState
 from decentra.runtime.system import shell_command
 from decentra.runtime.units import format_rounds
 
-MIN_COVERAGE = 0.9
-# Clipping allows twice the norm expected from the counted steps, so a peer loses little unless
-# fewer than half of its steps are counted.
+MIN_COVERAGE = 0.9  # Lower coverage triggers a warning.
+# Warn if less than this fraction of a peer's steps is counted. The clipping threshold is twice the
+# norm expected from the counted steps, so clipping has little effect above this fraction.
 MIN_COUNTED_FRACTION = 0.5
-LONG_SLICE_STEPS = 100  # tests/bench/LOG.md, 30 December 2026
+LONG_SLICE_STEPS = 100  # Warn at this many local steps per round; see tests/bench/LOG.md.
 MAX_LISTED_PEERS = 16
 MAX_WARNED_PEERS = 4
 
-_ORDER = re.compile(r"(:\s+decentra \w+) RUN_DIR")  # no peer's name has a colon
+_ORDER = re.compile(r"(:\s+decentra \w+) RUN_DIR")  # Peer names cannot match: they have no colon.
 
 
 class CoverageReport(TypedDict):
     """The coverage of one round's weights. All fields are empty for an asynchronous run."""
 
-    coverage: dict[str, float]  # by peer name: the merged fraction of its slices, from 0 to 1
+    coverage: dict[str, float]  # by peer name: the merged fraction of its training, from 0 to 1
     coverage_warnings: list[str]  # peers with low coverage, and what the organiser can do
     unfinished: str  # a notice if the round is not the last one of the training budget
 
@@ -72,7 +80,7 @@ def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageR
 def without_experts(
     report: CoverageReport, state: RunState, experts: Sequence[int]
 ) -> CoverageReport:
-    """Returns the report with each peer's coverage scaled by its fraction of experts not reset."""
+    """Returns the report with coverage reduced to account for resetting `experts`."""
     coverage = dict(report["coverage"])
     for share in state.shares():
         if share.name in coverage:
@@ -88,7 +96,7 @@ def describe_coverage(coverage: Mapping[str, float]) -> str:
 
 
 def bound_notices(state: RunState) -> dict[str, str]:
-    """Returns a notice, by name, for each trainer that declares far more steps than are counted."""
+    """Returns a clipping warning, by name, for each peer with far more steps than the median."""
     notices = {}
     for name, fraction in roster.counted_fractions(state).items():
         size = state.participants[name].data_size
@@ -117,8 +125,8 @@ def advise_on_rounds(state: RunState) -> list[str]:
     if slice_steps < LONG_SLICE_STEPS or state.manifest.kind is RunKind.CUSTOM:
         return []
     return [
-        f"A slice has up to {slice_steps:,} steps. Peers with different data may then learn much "
-        "less than one machine would. If your links allow more traffic, create the run again "
+        f"Peers take up to {slice_steps:,} local steps per round. If their data differs, the model "
+        "may be much worse than with centralised training. If bandwidth allows, recreate the run "
         f"with 'init --rounds' well above {num_steps // LONG_SLICE_STEPS:,}."
     ]
 
@@ -173,12 +181,13 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
     elif num_missed:
         causes.append(f"it missed {num_missed} of {len(kept)} rounds")
     if num_cut:
-        causes.append(f"{num_cut} of its {len(kept)} slices were clipped or incomplete")
+        causes.append(f"{num_cut} of its {len(kept)} contributions were clipped or incomplete")
 
     lines = [f"{lack}: {', and '.join(causes)}."]
     lacking = [number for number in owed if slices[number - 1] is None]
     delivered = [fraction for fraction in kept if fraction is not None]
-    # Honest peers are clipped occasionally, which does not justify rolling back further.
+    # Honest peers are clipped occasionally, so clipped rounds are repeated only if clipping is
+    # heavy or the peer missed no round.
     if not lacking or fmean(delivered or [1]) < MIN_COVERAGE:
         lines.append(_explain_cuts(state, participant))
         lacking = [number for number in owed if (slices[number - 1] or 0.0) < MIN_COVERAGE]
@@ -187,7 +196,7 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
 
 
 def _advise_to_train_again(state: RunState, name: str, lacking_rounds: Sequence[int]) -> str:
-    """Returns advice on how to repeat the rounds in which a peer's training is missing.
+    """Returns advice on how to repeat the rounds that are missing a peer's training.
 
     Rounds from before the last `resume` are ignored. Rolling back to one of them would discard the
     later training budgets without repeating them.

@@ -1,4 +1,7 @@
-"""Determines a peer's name from its invite and `--name`. No network."""
+"""Selects a peer's invite and determines the peer's name, without using the network.
+
+An invite may be issued for a specific name. Otherwise, the name comes from `--name`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ def identify(text: str, config: PeerConfig) -> tuple[Invite, PeerConfig]:
     """Returns a peer's invite, and its settings updated with the name from that invite.
 
     Args:
-        text: See `read_invites`. If it contains several invites, the peer's name selects one.
+        text: An invite, an invite file or the run's directory. If there are several invites, the
+            peer's name selects one.
         config: The peer's settings.
 
     Raises:
@@ -41,7 +45,7 @@ def name_on(invite: Invite) -> str | None:
     """Returns the invite's peer name, sanitised for use as a directory name, or None."""
     try:
         name = token_of(invite).name
-    except Refused:  # an open run has no token, and the host refuses a forged one
+    except Refused:  # the token is absent (an open run) or invalid, which the host checks later
         return None
     return names.clean(name) if name else None
 

@@ -1,4 +1,12 @@
-"""Loads a run's model to fit this machine's memory, and prints the resource requirements."""
+"""Loads a run's model to fit this machine's memory, and prints the resource requirements.
+
+Terms:
+    Manifest: The run's immutable configuration.
+    Device plan: The devices, precision, parallelism and offloading chosen by
+        `decentra.devices.plan`.
+    Recipe run: A run that uses the built-in training script.
+    Packed experts: Frozen MoE experts that are quantised or memory-mapped from disk.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +65,7 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
-NOTABLE_GROWTH = 1.1  # users are not warned if their memory grows by a smaller factor
+NOTABLE_GROWTH = 1.1  # Warn if adopting experts could increase memory use by more than this factor.
 DTYPES: dict[Precision, torch.dtype] = {
     "fp32": torch.float32,
     "bf16": torch.bfloat16,
@@ -93,7 +101,7 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
 
 @contextmanager
 def mapping_out_of_memory(plan: DevicePlan) -> Iterator[None]:
-    """Converts allocation failures in a block into `OutOfMemory`, with the plan's fallback."""
+    """Re-raises allocation failures as `OutOfMemory`, with the index of the next plan to try."""
     try:
         yield
     except Exception as error:
@@ -135,7 +143,10 @@ def print_plan(manifest: Manifest, plan: DevicePlan, *, is_peer: bool) -> None:
 
 
 def print_adoption_notice(manifest: Manifest, plan: DevicePlan) -> None:
-    """Prints the memory needed if the peer adopts unassigned experts, if it is notably higher."""
+    """Warns if adopting experts could notably increase the peer's memory use.
+
+    In a run without fixed expert assignments, a peer may take over experts that no one else trains.
+    """
     if manifest.placement.has_fixed_shares or plan.max_held_experts is None:
         return
     largest = replace(plan.workload, num_experts=plan.max_held_experts)
@@ -232,7 +243,7 @@ def model_source(manifest: Manifest, folder: Path) -> Path | str:
 
 
 def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **arguments: Any) -> Model:
-    """Returns the model that a peer of a recipe run trains. `Swarm` loads the newest weights.
+    """Returns the model that a peer of a recipe run trains. `Swarm` later loads newer weights.
 
     Args:
         manifest: The run's manifest.
@@ -329,7 +340,7 @@ def base_of_adapter(folder: Path) -> str:
     adapter = load_adapter_config(folder)
     base = adapter.base_model_name_or_path
     if not isinstance(base, str) or not base:
-        raise ConfigError(f"{folder} is an adapter that does not name its base model")
+        raise ConfigError(f"{folder} is an adapter that does not specify its base model")
     return f"{base}@{adapter.revision}" if adapter.revision else base
 
 
@@ -344,7 +355,7 @@ def _load_adapted(folder: Path, base: str) -> Model:
         load_adapter(model, adapter, folder)
         return model
     adapted = load_single_adapter(model, folder)
-    # Unmerged, PEFT would add the adapter to all experts again for each token.
+    # Without merging, PEFT would recompute the adapted weights of all experts for every token.
     return adapted.merge_and_unload() if adapts_experts else adapted
 
 

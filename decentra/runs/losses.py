@@ -1,4 +1,10 @@
-"""Selects the reported losses that apply to a run's weights, and builds loss warnings. No I/O."""
+"""Selects the reported losses that apply to a run's weights, and warns of divergence.
+
+Peers report their losses to the host as `PeerEvaluation` records. A record stops being relevant
+when it is too old, or when a rollback discards the round that it was measured on. In a synchronous
+run, held-out losses are also stored in the run's signed log, and the run selects one round as its
+result when it ends. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +101,7 @@ def warn_of_model(
     """Returns the warning that `pull` prints for a diverged or unevaluated model, or "".
 
     Args:
-        evaluations: The records, oldest first for each peer, or None if the source keeps none.
+        evaluations: The records, oldest first for each peer, or None if they are unavailable.
         state: The run's state.
         num_rounds: The round of the model.
     """
@@ -112,9 +118,9 @@ def _has_loss(evaluation: PeerEvaluation) -> bool:
 
 
 def _is_checked(evaluations: Sequence[PeerEvaluation], state: RunState, num_rounds: int) -> bool:
-    """Returns whether any peer has reported a loss within the current training budget.
+    """Returns whether any peer has reported a loss since the run started or was last resumed.
 
-    Losses of the initial weights and losses from before a `resume` are ignored.
+    Losses of the initial weights are ignored.
     """
     rounds = [number for scores in state.scores.values() for number in scores if number]
     for item in filter(_has_loss, evaluations):

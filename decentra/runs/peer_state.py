@@ -1,4 +1,9 @@
-"""The parts of a peer's state directory that its trainer and its sidecar both use. No network."""
+"""Locates a peer's state directory, and defines the files in it.
+
+The directory persists across restarts. It is shared by the peer's two processes: the trainer, and
+the sidecar, which handles networking. In an MoE run, a peer's "share" is the subset of experts that
+it trains. The coordinator on the host assigns the shares. This module does not use the network.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ LAYOUT_FILE = "layout"
 CREDENTIALS_FILE = "credentials"
 RUN_KEY_FILE = "run-public-key"
 BLOBS_DIR = "blobs"
-FILES_DIR = "files"  # the run's small files, by digest, served to others who pull
+FILES_DIR = "files"  # the model's config and tokenizer files, by digest; served for `pull`
 POSITIONS_DIR = "positions"  # the batches consumed by each step of a custom training loop
 SHARE_FILE = "share"  # the number of experts that the peer owns
 WORK_FILE = "work"  # the peer's cumulative steps, tokens and traffic
@@ -43,7 +48,7 @@ def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
         return root
     folder = Folder(root)
     for path in sorted(root.iterdir()):
-        # A peer never touches hidden files, and the folder may serve as a home directory.
+        # Allow hidden files, such as those in a home directory. A peer never modifies them.
         is_safe = path.name.startswith(".") or path.name in _HARMLESS_NAMES
         is_empty_lock = path.name == "lock" and not path.lstat().st_size
         if not (is_safe or is_empty_lock):
@@ -74,10 +79,10 @@ def owned_share_size(manifest: Manifest, config: PeerConfig) -> int:
 
 
 def expected_share_size(manifest: Manifest, config: PeerConfig) -> int:
-    """Predicts the number of experts that the service will assign to a peer.
+    """Predicts the number of experts that the coordinator will assign to a peer.
 
     A peer needs this estimate because it plans its memory and loads the model before it connects to
-    the service.
+    the coordinator.
     """
     num_owned = owned_share_size(manifest, config)
     groups = manifest.expert_groups()

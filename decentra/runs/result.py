@@ -1,9 +1,11 @@
-"""Reports how much one round of a synchronous run improves each peer's held-out loss. No I/O.
+"""Reports each peer's held-out loss before training and after a given round of a synchronous run.
 
-`status`, the web page, `join`, `pull` and the model card all display `result_table`.
+When a run ends, it selects one round as its result, much like selecting the best checkpoint.
+`status`, the web page, `join`, `pull` and the model card all display `result_table`. The table also
+shows coverage, the fraction of a peer's training that was merged into the weights.
 
-A peer with fewer steps than the run has rounds may skip the validation of a round. That round then
-cannot be chosen as the result.
+A peer whose total number of steps is less than the number of rounds may skip validation in some
+rounds. Those rounds cannot be selected as the result. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ class PeerResult(TypedDict):
     name: str
     initial_loss: float | None  # the loss of the initial weights on the peer's held-out rows
     loss: float | None  # this round's loss on the same rows
-    coverage: float  # see `CoverageReport`
+    coverage: float  # the fraction of the peer's training that was merged
     forgetting: float | None  # the increase in loss on general text
 
 
@@ -54,8 +56,8 @@ def report_result(
     Args:
         state: The run's state.
         number: The round number.
-        coverage: The coverage of the weights, if they were modified after the round. The round's
-            losses are then omitted, because they no longer apply.
+        coverage: Pass this only if the weights were modified after the round, for example by
+            resetting experts. The round's losses then no longer apply, and are omitted.
     """
     fractions = (coverage or report_coverage(state, number))["coverage"]
     peers = []
@@ -78,8 +80,8 @@ def report_result(
 def report_alone(manifest: Manifest, name: str, scores: Sequence[log.Score]) -> ResultReport:
     """Returns the report for the best epoch of standalone training, with one epoch per round.
 
-    This picks the lowest held-out loss. A run with several peers, in contrast, prefers an earlier
-    round only if it is clearly better than the last, to protect the other peers.
+    This picks the epoch with the lowest held-out loss. A run with several peers is more
+    conservative: it picks an earlier round only if that round is clearly better than the last.
     """
     by_epoch = {score.round: score for score in scores}
     last = max(by_epoch)

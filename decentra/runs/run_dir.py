@@ -1,4 +1,13 @@
-"""Accesses the organiser's run directory, and creates and reads invites to the run. No network."""
+"""Accesses the organiser's run directory, and creates and reads invites to the run.
+
+`decentra init` creates the directory. It holds the manifest (the run's immutable configuration),
+the organiser's signing key (the run key) and the initial weights. `decentra host` adds the host's
+state, including the invites that it printed.
+
+An invite contains two kinds of address. Bootstrap addresses are entry points to the p2p network.
+Service addresses reach the averaging service, which is the coordinator on the host. This module
+does not use the network.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +45,14 @@ CERTIFICATE_FILE = "certificate"
 RUN_PUBLIC_KEY_FILE = "run.public"
 
 MAX_INVITE_FILE_BYTES = 1 << 20
-MAX_QUOTED_CHARS = 40  # longer text that is not a path may be part of a secret invite
+MAX_QUOTED_CHARS = 40  # Errors do not quote longer input, which could be part of a secret invite.
 
 _MULTIADDRESS_HOST = re.compile(r"^/[^/]+/[^/]+")
 
 
 @dataclass(frozen=True)
 class ServicePort:
-    """The port that the averaging service listens on, and whether a router agreed to forward it."""
+    """The averaging service's listening port, and whether the NAT router forwards it."""
 
     port: int
     is_forwarded: bool = False
@@ -57,7 +66,7 @@ class RunDir:
         toml: The run's settings in human-readable form, which can be copied for another run.
         run_key_file: The organiser's private key.
         initial_checkpoint: The initial weights and the model's files, named by their digests.
-        host: The files of the host process: its keys, the log and its storage peer's weights.
+        host: The host's state: its keys, the run log and its copy of the weights.
     """
 
     def __init__(self, root: Path) -> None:
@@ -92,7 +101,7 @@ class RunDir:
         return load_key(self.run_key_file)
 
     def layout(self, manifest: Manifest) -> Layout:
-        """Reads the layout, which describes how the trainable tensors are split into fragments.
+        """Reads the layout, which groups the trainable tensors into units of synchronisation.
 
         Raises:
             IntegrityError: The layout file is missing or does not match the manifest.
@@ -269,7 +278,7 @@ def new_run(root: Path) -> RunDir:
 
 
 def read_invite(text: str) -> Invite:
-    """Returns an invite for reading a run: the first, if `text` has several for the same run.
+    """Returns one invite for reading a run. If `text` has several, returns the first.
 
     The argument and exceptions are the same as for `read_invites`.
     """
@@ -280,7 +289,7 @@ def read_invite(text: str) -> Invite:
 
 
 def read_invites(text: str, name: str | None = None) -> list[Invite]:
-    """Returns the one or more invites that the user supplied. Errors never quote an invite.
+    """Returns the invites that the user supplied. Errors never quote an invite.
 
     Args:
         text: An invite, the path of a file that holds one, or the path of the run's folder.

@@ -1,4 +1,4 @@
-"""Checks a run's model against the size declared in its manifest.
+"""Checks a run's model against the size declared in the manifest (the run's configuration).
 
 A peer plans its memory from the manifest before it downloads anything. The plan is only valid if
 the model that the peer later builds has the declared size.
@@ -33,7 +33,7 @@ def check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
             under resource limits.
 
     Raises:
-        IntegrityError: A count differs in a way that makes the memory forecast wrong.
+        IntegrityError: The model differs enough from the manifest to invalidate memory estimates.
     """
     with naming_differences(manifest.libraries):
         _check_size(manifest, config)
@@ -73,7 +73,7 @@ def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
     if manifest.is_adapter:
         return
 
-    # Without an adapter, the memory forecast relies on the declared trainable parameter counts.
+    # Without an adapter, the memory estimate relies on the declared trainable parameter counts.
     if real.expert_parameters > (1 + TOLERANCE) * announced.trainable_experts:
         raise mismatch("trainable_experts", real.expert_parameters, announced.trainable_experts)
     is_dense_frozen = announced.trainable_dense == 0 and manifest.has_experts

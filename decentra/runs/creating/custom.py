@@ -1,4 +1,9 @@
-"""Creates a run in which peers load and train a custom model with a custom training loop."""
+"""Creates a run in which peers load and train a custom model with a custom training loop.
+
+Each of the model's tensors has one of three roles. Shared tensors are synchronised between peers.
+Frozen tensors never change. Personal tensors stay local to each peer and are not synchronised. The
+run's settings are stored in the manifest, its immutable configuration.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +72,7 @@ def create_custom_run(
         parameters: The parameters that peers share. Defaults to all that require a gradient.
         personal: The tensors that stay local to each peer. See `assign_roles`.
         experts: The name of the modules that contain the experts of an MoE model.
-        default_mode: The mode to use if the settings do not specify one.
+        default_mode: "sync" or "async". Used if the settings do not specify a mode.
         inner_steps: The number of local optimizer steps per round.
         settings: Manifest fields that override the folder's run.toml and the defaults.
 

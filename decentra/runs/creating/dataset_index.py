@@ -1,4 +1,8 @@
-"""Lists the Parquet files under a URL, and records why any other entries were skipped."""
+"""Lists the Parquet files under a URL, and records why any other entries were skipped.
+
+This serves `init --dataset` for datasets on a plain web server. Folders are listed by following the
+links in the server's HTML index pages.
+"""
 
 from __future__ import annotations
 

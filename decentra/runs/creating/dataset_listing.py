@@ -1,5 +1,8 @@
 """Resolves the `init --dataset` arguments to the list of Parquet files stored in the manifest.
 
+The manifest is the run's immutable configuration. It also specifies the held-out rows and the
+number of shards, which are the ranges of rows that the host assigns to peers.
+
 For Hub datasets, the `datasets` library finds the files of a configuration and split. Peers receive
 only the file list, so they never interpret a repository's metadata.
 """
@@ -43,11 +46,11 @@ from decentra.hub.error_mapping import map_hub_errors
 from decentra.runs.creating.dataset_index import list_urls
 from decentra.runtime import activity
 
-# Small shards shorten the wait for the last shards of an epoch. Large shards need fewer messages
-# and downloads.
+# The shard count is a trade-off. Small shards reduce the wait for stragglers at the end of an
+# epoch, and large shards need fewer messages and downloads.
 USUAL_NUM_SHARDS = 512
 MIN_NUM_SHARDS = 64
-MIN_SHARD_ROWS = 16  # A long document counts as one row per `PIECE_BYTES` bytes.
+MIN_SHARD_ROWS = 16  # A long document counts as one row per `PIECE_BYTES` of text.
 MAX_SHARD_ROWS = 8192
 # With fewer held-out row ranges than this, entire topics of a sorted dataset may be missed.
 FEW_HELD_OUT_PLACES = 8
@@ -154,7 +157,7 @@ def list_dataset(
     num_places = _num_held_out_places(footers, num_held_out_rows)
     if num_places < min(FEW_HELD_OUT_PLACES, num_held_out_rows):
         activity.print_line(
-            f"--dataset: the held-out rows come from few places ({num_places}), since each needs a "
+            f"--dataset: the held-out rows come from few ranges ({num_places}), since each needs a "
             "large download. If the dataset is sorted, the held-out loss covers only a few topics; "
             "publish a shuffled copy, or a copy with smaller row groups"
         )
@@ -304,7 +307,7 @@ def _feedback_columns(names: Sequence[str], column_map: ColumnMap | None) -> set
 
 
 def _read_non_votes(folder_url: str, footer: _Footer) -> set[str]:
-    """Returns the feedback columns whose first rows contain classes or scores, not votes."""
+    """Returns the columns that are named like good/bad ratings but hold class labels or scores."""
     from pyarrow import ArrowException
     from pyarrow.parquet import ParquetFile
 

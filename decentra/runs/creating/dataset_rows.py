@@ -1,4 +1,9 @@
-"""Downloads the held-out rows and validation samples of a public dataset for the organiser."""
+"""Downloads rows of a public dataset when the organiser adds that dataset to a run.
+
+The held-out rows of a run's first dataset are stored with the run. A dataset for a later stage (a
+phase of the run with its own budget, learning rate and dataset) is only sampled, to check that it
+is usable.
+"""
 
 from __future__ import annotations
 

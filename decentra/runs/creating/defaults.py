@@ -1,8 +1,15 @@
-"""Default settings for new runs. This module performs no I/O.
+"""Default hyperparameters for new runs. This module performs no I/O.
 
-The defaults are copied into each run's manifest, so changing them does not affect existing runs.
-The supporting experiments are summarized at the top of tests/bench/LOG.md. Dates in the comments
-below refer to entries in that log.
+The defaults are copied into each run's manifest (its immutable configuration), so changing them
+does not affect existing runs. The supporting experiments are summarised at the top of
+tests/bench/LOG.md. Dates in the comments below refer to entries in that log.
+
+Terms:
+    Inner loop: A peer's local training steps.
+    Outer loop: Merging the peers' deltas into an update with the outer optimizer, as in DiLoCo.
+    Codec: A compression scheme for deltas and updates. A dense codec ("int4") quantises every
+        value. A sparse codec ("topk512") sends only the largest values.
+    Sliced: In identifiers, refers to a synchronous ("sync") run.
 """
 
 from __future__ import annotations
@@ -15,20 +22,20 @@ from decentra.deltas.outer.encoding import FINE_CODEC
 LORA_RANK = 16
 WARMUP_STEPS = 10
 
-ALL_WEIGHTS_LR = 2e-5
+ALL_WEIGHTS_LR = 2e-5  # For full-parameter fine-tuning.
 # An adapter's learning rate is this constant divided by the hidden size (26 and 27 December 2026).
 ADAPTER_LR_SCALE = 0.5
-MAX_LR_BOOST = 2.0
+MAX_LR_BOOST = 2.0  # Caps the learning rate increase for experts that see few tokens.
 DENSE_CODEC_BITS = {"int4": 4, "int2": 2}
 MAX_UPLOAD_S = 5.0  # Maximum upload time for an adapter delta with a dense codec.
 
-# ---------------------------------------------------------------- the budget
+# ---------------------------------------------------------------- Training budget
 
 EPOCHS = 3  # Default budget for a sync run.
 MEMORISING_EPOCHS = 10
 ROUNDS = 1000  # Default budget for an async fine-tuning run.
 
-# ---------------------------------------------------------------- the inner loop
+# ---------------------------------------------------------------- Inner loop
 
 
 def finetuning(learning_rate: float) -> Settings:
@@ -52,7 +59,7 @@ def expert_adapter_lr(hidden_size: int, share: float, rank: int, lr_scale: float
     return float(f"{boost * lr_scale / hidden_size:.2g}")
 
 
-# ---------------------------------------------------------------- the outer loop
+# ---------------------------------------------------------------- Outer loop
 
 
 def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Settings:
@@ -66,8 +73,9 @@ def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Setti
         return {"optimizer": "mean", "lr": SPARSE_OUTER_LR if is_sparse else DENSE_OUTER_LR}
     if draft.is_sync:
         return {"optimizer": "whitened_sum"}
-    # A learning rate of 2 sums the deltas of two peers. With that rate, an adapter on a dense model
-    # learns slightly faster but forgets three times as much (27 December 2026).
+    # With two peers, an outer learning rate of 2 turns the mean of the deltas into their sum. An
+    # adapter on a dense model then learns slightly faster but forgets three times as much, so it
+    # uses 1 (27 December 2026).
     return {"optimizer": "mean", "lr": 1 if is_dense_adapter else 2}
 
 
@@ -76,6 +84,7 @@ def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Setti
 # different data (4 January 2027).
 PRETRAINING_CODEC: Settings = {"name": "topk512", "error_decay": 0.2}
 # Sparse deltas rarely overlap, so their mean has a much smaller norm than the mean of dense deltas.
+# A higher outer learning rate compensates for this.
 SPARSE_OUTER_LR = 3.5
 DENSE_OUTER_LR = 1.5
 
@@ -90,8 +99,8 @@ ALL_WEIGHTS: Settings = {
     "codec": {"name": "int4"},
     "rounds": {"inner_steps": 50},
 }
-# Later rounds correct the quantization error of an update. With fewer rounds than this, a custom
-# training loop can finish with several times the loss of FedAvg (1 January 2027).
+# Low-bit updates rely on later rounds to correct their quantization error. With fewer rounds than
+# this, a custom training loop can end with several times the loss of FedAvg (1 January 2027).
 MIN_ROUNDS_FOR_COARSE_UPDATES = 7
 
 
@@ -107,9 +116,9 @@ def update_codec(manifest: Manifest, usual_codec: str) -> Settings:
     return {"updates": "int8"} if is_short and manifest.codec.name in (None, usual_codec) else {}
 
 
-# Use a dense codec. With a sparse codec, the unsent residual stays on the peer that owns an expert,
-# so the other peers would train with expert weights that differ from the final model
-# (26 December 2026).
+# Expert adapters use a dense codec. A sparse codec would leave part of each expert's change unsent
+# on the peer that trains it. The other peers would then train against expert weights that differ
+# from the final model (26 December 2026).
 EXPERT_ADAPTERS: Settings = {
     "codec": {"name": "int2"},
     "rounds": {"inner_steps": 5},
@@ -131,9 +140,9 @@ def adapter(num_parameters: int, manifest: Manifest) -> Settings:
     return merge_settings(common, {"codec": {"name": "topk128", "updates": "topk256"}})
 
 
-# ---------------------------------------------------------------- adapters in sync runs
-# Peers with different data need many rounds, so a low bit width and a low rank are used to limit
-# the traffic (30 December 2026).
+# ---------------------------------------------------------------- Adapters in sync runs
+# Peers with different data must synchronise often. A low bit width and a low LoRA rank limit the
+# resulting traffic (30 December 2026).
 
 SLICED_ADAPTER: Settings = {
     "codec": {"name": "int2"},
@@ -142,19 +151,20 @@ SLICED_ADAPTER: Settings = {
         "per_device_train_batch_size": 4,
         "lr_scheduler_type": "linear",
         "warmup_steps": 0.05,
-        # Use low momentum, because summed deltas are sensitive to stale gradients and ten steps
-        # may span more than ten rounds.
+        # Use low momentum. The usual 0.9 averages gradients over about ten steps, which may span
+        # more than ten rounds, and a sum of deltas is sensitive to such stale gradients.
         "adam_beta1": 0.5,
-        # Clip only the gradient spikes that make long runs diverge. The usual threshold of 1 gives
-        # low-loss and high-loss peers equal gradient norms, so the peer with most rows dominates.
+        # Clip only the gradient spikes that make long runs diverge. The usual threshold of 1 would
+        # equalise the gradient norms of low-loss and high-loss peers. A peer's influence would then
+        # depend only on its step count, and the peer with the most data would dominate.
         "max_grad_norm": 10.0,
     },
 }
 SLICED_LR_SCALE = 0.75  # Replaces `ADAPTER_LR_SCALE` if all peers train a shared adapter.
 SLICED_RANK = 8
 SLOW_LINK_RANK = 4  # Used for a dense model if transfers would exceed `TRANSFER_BUDGET_S`.
-# A GPU that runs 3 steps per second on 5,000 rows trains for 1,250 s. With this transfer time, it
-# is idle for a quarter of the run.
+# The acceptable total transfer time of a run. For scale: at 3 steps per second, a default run on
+# 5,000 examples computes for 1,250 s, so the GPU would be idle for a quarter of the time.
 TRANSFER_BUDGET_S = 400.0
 USUAL_PEERS = 3  # Peer count assumed for the transfer time if the organiser does not set one.
 

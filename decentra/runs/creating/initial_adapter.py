@@ -158,7 +158,7 @@ class InitialAdapter:
 
         Raises:
             ConfigError: If peers cannot train the tensors, or they do not match the base model.
-            IntegrityError: If the tensors are corrupt, or exceed the sanitiser's limits.
+            IntegrityError: If the tensors are corrupt, or exceed the limits for untrusted files.
         """
         config = self.lora_config()
         saved = self.read_saved(model_config)
@@ -215,7 +215,7 @@ def open_adapter(model: str) -> InitialAdapter | None:
 
     Raises:
         ConfigError: If the base model cannot be found, or the adapter type is not supported.
-        IntegrityError: If the sanitiser rejects the adapter's configuration.
+        IntegrityError: If the adapter's configuration fails the safety checks.
     """
     folder = find_adapter(model)
     if folder is None:
@@ -246,7 +246,8 @@ def _resolve_base(model: str, config: LoraConfig) -> tuple[Path, str | None]:
         folder, hub = resolve_model(pinned, with_weights=False)
     except ConfigError as error:
         raise ConfigError(f"the base model of {model} is missing: {error}. {remedy}") from None
-    # A Hub adapter must not refer to a local folder, because the run would send it to the peers.
+    # A Hub adapter must not name a local folder as its base model. The host serves the base model
+    # to the peers, so a malicious adapter could leak local files.
     if hub is None and not Path(model).expanduser().is_dir():
         raise ConfigError(f"{model} on the Hub refers to a local folder, {base}. {remedy}")
     return folder, hub

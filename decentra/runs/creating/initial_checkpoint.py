@@ -1,4 +1,12 @@
-"""Writes a new run's initial weights, model files, key and manifest, without network access."""
+"""Writes a new run's initial weights, model files, key and manifest, without network access.
+
+Terms:
+    Manifest: The run's immutable configuration. A draft manifest has no digests or sizes yet.
+    Fragment: A group of parameters that is synchronised as a unit.
+    Layout: The mapping of trainable tensors to fragments.
+    Blob: A content-addressed file.
+    Personal tensor: A tensor that each peer keeps locally and never synchronises.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +49,7 @@ from decentra.storage.files import BlobStore, Folder
 NONCE_BITS = 53  # A JSON number represents integers of up to 53 bits exactly.
 
 
-# ---------------------------------------------------------------- the initial weights
+# ---------------------------------------------------------------- Initial weights
 
 
 @dataclass(frozen=True)
@@ -50,12 +58,14 @@ class InitialWeights:
 
     Attributes:
         shapes: The shape of each trainable tensor, keyed by name.
-        modules: The module ID of each trainable tensor, keyed by name.
+        modules: The parameter group of each trainable tensor (such as dense, router or an expert),
+            keyed by name.
         vector: A function that returns a fragment's values as an fp32 [N] vector.
         frozen_samples: Values sampled from the base model, which peers use to verify that they
             loaded the same base model.
         others: Frozen tensors that peers download from the host.
-        meaning: The model settings that must be identical on all peers.
+        meaning: The model settings that must be identical on all peers, such as the activation
+            function.
         unshared: The model's frozen and personal tensors. Only set for custom training loops.
     """
 
@@ -132,7 +142,7 @@ def add_layout(
     return with_log_sizes(manifest, layout), layout, layout_file
 
 
-# ---------------------------------------------------------------- the folder
+# ---------------------------------------------------------------- Writing the run folder
 
 
 class _CheckpointWriter:
@@ -250,7 +260,7 @@ def write_run(
 
 
 def as_planned(draft: Manifest, layout: Layout) -> Manifest:
-    """Returns a manifest for resource forecasts, with fragment IDs and default round settings."""
+    """Returns a manifest for resource estimates, with fragment IDs and default round settings."""
     fragments = {fragment.id: NO_DIGEST for fragment in layout.fragments}
     return with_round_defaults(draft.model_copy(update={"initial_checkpoint": fragments}), layout)
 

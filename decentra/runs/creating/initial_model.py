@@ -1,6 +1,8 @@
-"""Validates the initial model of a recipe run, and collects the model files that peers download.
+"""Validates the initial model of a new run, and collects the model files that peers download.
 
-This module does not load pretrained weights. Its only network access is to the Hugging Face Hub.
+This applies to recipe runs, which use the built-in training script. The model is either pretrained
+or randomly initialised. This module does not load pretrained weights. Its only network access is to
+the Hugging Face Hub.
 """
 
 from __future__ import annotations
@@ -252,7 +254,7 @@ def _announce_balancing_weight(values: Mapping[str, Any], config: PreTrainedConf
     if named is not None and named != getattr(config, "router_aux_loss_coef", named):
         activity.print_line(
             f"router_aux_loss_coef is raised from {named} to {config.router_aux_loss_coef}, as "
-            "a new model underuses experts with less; --sft router_aux_loss_coef overrides this"
+            "lower values leave experts underused; --sft router_aux_loss_coef overrides this"
         )
 
 

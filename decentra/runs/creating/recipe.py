@@ -1,6 +1,7 @@
-"""Creates a recipe run, which peers train with the built-in trainer of `decentra join`.
+"""Creates a recipe run, which peers train with the built-in training script of `decentra join`.
 
-A recipe run is defined by three choices:
+`create_run` resolves all settings and stores them in the manifest, the run's immutable
+configuration. A recipe run is defined by three choices:
 
 | choice | values | manifest fields |
 |---|---|---|
@@ -8,7 +9,8 @@ A recipe run is defined by three choices:
 | trainable parameters | a LoRA adapter, or the full weights | `is_adapter` |
 | expert placement | none, owned, or movable | `has_experts`, `placement.has_fixed_shares` |
 
-Owned experts are assigned to a peer permanently. Movable experts are reassigned when a peer leaves.
+In an MoE model, each peer trains a subset of the experts, called its share. Owned experts are
+assigned to a peer permanently. Movable experts are reassigned when a peer leaves.
 
 The pretraining defaults (`is_pretraining`) apply to training from scratch, and to training the full
 weights on a public plain-text dataset. All other runs use the fine-tuning defaults.
@@ -210,7 +212,7 @@ def create_run(
             "hub": initial.hub if is_adapter else None,
         }
     lora = lora or Lora()
-    # Without a shared attention adapter, the peer with the most rows dominates the model and the
+    # Without a shared attention adapter, the peer with the most data dominates the model and the
     # other peers' topics are underfitted.
     prefers_dense = is_adapter and trained is None and not lora.targets and early.is_sync
     sharing = _complete_sharing(
@@ -439,7 +441,7 @@ def _add_adapter(initial: InitialModel, adapter: LoraConfig) -> tuple[InitialMod
 def _random_weights(config: PreTrainedConfig, manifest: Manifest) -> InitialWeights:
     """Returns randomly initialized weights.
 
-    The model is built and checked lazily, so that the run's feasibility is checked first.
+    The model is built lazily, so that feasibility warnings appear before this slow step.
     """
 
     @cache
@@ -545,7 +547,7 @@ def _finetuning_defaults(
     else:
         outer_loop = defaults.EXPERT_ADAPTERS
         share = sharing.num_experts / weights.num_experts if sharing.num_experts else 1 / num_shares
-        # An attention adapter processes every token.
+        # An expert sees only the tokens routed to it, but an attention adapter sees every token.
         seen_share = 1.0 if trains_dense else min(1.0, share)
         is_like_dense = trains_dense and manifest.is_sync
         scale = defaults.SLICED_LR_SCALE if is_like_dense else defaults.ADAPTER_LR_SCALE

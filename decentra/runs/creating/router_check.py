@@ -22,8 +22,8 @@ NUM_TOKENS = 16
 # The Phi-MoE router only receives a gradient when the top scores are nearly tied, which happens for
 # about one token in twenty. The check is therefore repeated with more tokens before it fails.
 NUM_TOKENS_TO_REFUSE = 512
-# A gradient that cancels out has a norm of about 1e-8 due to rounding error. Real gradients have a
-# norm of at least 1e-4.
+# A mathematically zero gradient has a norm of about 1e-8 due to rounding error. Real gradients have
+# a norm of at least 1e-4.
 MIN_GRADIENT_NORM = 1e-6
 
 

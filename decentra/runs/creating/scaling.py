@@ -1,5 +1,9 @@
 """Derives pretraining hyperparameters from the model size and peer count, using scaling laws.
 
+`decentra init` uses these values unless the organiser overrides them. They are stored in the
+manifest, the run's immutable configuration. A round consists of local optimizer steps on each peer,
+followed by synchronisation.
+
 N is the number of parameters, D the number of training tokens, and C the training compute in FLOPs.
 
 | setting | rule | source |
@@ -35,22 +39,26 @@ from decentra.devices.forecast import (
 )
 
 TOKENS_PER_PARAMETER = 20
-# The training compute of the default model. For less compute, the scaling law extrapolates to
-# learning rates that are too high (tests/bench/LOG.md, "a second set of languages").
+# Lower bound on C, about the compute needed for decentra's tiny default model. The optimal learning
+# rate grows as C shrinks, and below this bound the formula gave learning rates that were too high
+# in benchmarks (see tests/bench/LOG.md).
 MIN_FLOPS = 10**14
-# The target minimum step count. A small model benefits more from extra steps than a large batch.
+# The global batch size is capped so that a run has at least this many optimizer steps. For a fixed
+# token budget, small models do better with more steps than with larger batches.
 USUAL_RUN_STEPS = 10_000
-# The minimum step count when a GPU's batch size is increased to limit the steps per round.
+# A fast GPU could take more than `MAX_ROUND_STEPS` local steps per round. The batch size is then
+# increased to prevent that, but only as long as the run keeps at least this many steps in total.
 MIN_RUN_STEPS = 3000
 MIN_PEER_TOKENS = 512  # Minimum tokens per step on each peer.
-MIN_LENGTH = 128
+MIN_LENGTH = 128  # Bounds on the sequence length, in tokens.
 MAX_LENGTH = 2048
 MIN_WINDOWS = 16  # Minimum sequences per global batch. `MIN_LENGTH` takes precedence.
-MAX_ROUND_STEPS = MEASURED_ROUND_STEPS[-1]
+MAX_ROUND_STEPS = MEASURED_ROUND_STEPS[-1]  # The most local steps per round that were benchmarked.
 WARMUP_FRACTION = 0.01
 MIN_WARMUP_STEPS = 20
 # Parmar et al. continue pretraining at the final learning rate of the original run. A checkpoint
-# does not record that rate, so use a tenth of the peak, where decentra's own schedule ends.
+# does not record that value, so assume a tenth of the peak learning rate, which is also the final
+# value of decentra's schedule.
 CONTINUED_LR_FACTOR = 0.1
 
 
@@ -75,11 +83,11 @@ class ModelScale:
 
 
 def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) -> Settings:
-    """Returns the default `sft` and `stop` settings, adapted to the organiser's explicit settings.
+    """Returns the default trainer arguments (`sft`) and training budget (`stop`).
 
     Args:
         model: The model dimensions.
-        manifest: A draft manifest with the organiser's settings.
+        manifest: A draft manifest with the organiser's settings. The defaults adapt to them.
         round_s: The training time per round in seconds, or 0 if rounds end after a fixed number of
             steps, as in a sync run.
     """
@@ -93,7 +101,8 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
     peer_round_tokens = round_tokens or MIN_PEER_TOKENS * round_s / GPU_MIN_STEP_S
     min_tokens = round(min_rounds * num_peers * peer_round_tokens / num_turns(manifest))
     num_tokens = max(manifest.stop.tokens or usual_tokens, min_tokens)
-    flops = model.flops_per_token * max(num_tokens, usual_tokens)  # The fit excludes shorter runs.
+    # The scaling laws were not fitted to runs with fewer than `usual_tokens` tokens.
+    flops = model.flops_per_token * max(num_tokens, usual_tokens)
     flops = max(flops, MIN_FLOPS)
     best_step_tokens = 0.2920 * flops**0.3271
     best_lr = 0.3118 * flops**-0.125
@@ -131,8 +140,8 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
 def _default_budget(manifest: Manifest, num_tokens: int) -> dict[str, int]:
     """Returns the default `stop` budget, or an empty dict if the organiser has set a budget.
 
-    A minimum number of rounds is set only for a public dataset, because it could force peers with
-    local files to repeat their data.
+    A minimum number of rounds can extend a run beyond its token budget. It is set only for a public
+    dataset, because peers with small local datasets could be forced to repeat their data.
     """
     if manifest.stop.has_budget:
         return {}
@@ -142,7 +151,7 @@ def _default_budget(manifest: Manifest, num_tokens: int) -> dict[str, int]:
 
 
 def gpu_round_steps(model: ModelScale, manifest: Manifest, round_s: float) -> float:
-    """Returns a consumer GPU's steps per round, or 0 if rounds are too short to limit the batch."""
+    """Returns a consumer GPU's local steps per round, or 0 if it cannot exceed the step limit."""
     return _gpu_round_tokens(model, round_s) / manifest.step_tokens
 
 

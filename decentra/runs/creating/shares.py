@@ -1,8 +1,11 @@
 """Chooses the default expert share, which is the number of MoE experts that each peer trains.
 
-Expert shares allow a model to be larger than a single peer could train. The default share is the
-largest that memory and upload bandwidth allow, because a smaller share reduces accuracy and every
-peer downloads all updates anyway. This module performs no I/O.
+Training only a subset of the experts on each peer allows a larger model than one peer could train.
+However, a smaller share reduces accuracy, and it saves no download traffic because every peer
+receives the updates of all experts. The default is therefore the largest share that memory and
+upload bandwidth allow.
+
+The inputs come from the manifest, the run's immutable configuration. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -33,8 +36,8 @@ def choose_pretraining_share(
     """Returns the largest expert share that fits a typical GPU and the run's upload bandwidth.
 
     The share must be trainable without offloading. A larger share also increases the transfer
-    time, and therefore the number of local steps per round. That number must not exceed the
-    largest benchmarked value or the value for an even split of the experts, whichever is greater.
+    time, and therefore the number of local steps per round. That number is capped at the largest
+    benchmarked value. If an even split of the experts already needs more steps, it sets the cap.
 
     Args:
         model: The model's parameter counts.

@@ -1,1 +1,1 @@
-"""Writes a run's model as a Hugging Face folder. Begin with `export`."""
+"""Exports a run's model as a Hugging Face folder. The entry point is `export.pull`."""

@@ -1,4 +1,10 @@
-"""Exports a run's model to a folder, for `decentra pull`. Does not modify the run."""
+"""Exports a run's model to a Hugging Face folder, for `decentra pull`.
+
+The weights come from the host, from peers or from a local directory. By default, the export uses
+the run's result, which is the round that a synchronous run selects as its best when it ends. If
+there is no result, it uses the newest weights. The folder also receives the tokenizer, the
+configuration and a model card. The run itself is not modified.
+"""
 
 from __future__ import annotations
 
@@ -81,10 +87,10 @@ async def pull(
         source: An invite, the run's folder, or a peer's state directory.
         target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Merge the adapter into its base model.
-        without: Peers whose experts are reset to those of the base model.
+        without: The peers to remove from the model. Their experts are reset to the initial weights.
         round_number: The round to export: "last", or the number of a round that the host has kept.
             By default, the run's result is exported.
-        own_folder: See `open_source`.
+        own_folder: The state directory of a local peer. Weights found there are not downloaded.
         add_serving_files: A callback that adds files to the staging folder. It is called only when
             exporting a full fine-tuned model, not an adapter.
 
@@ -94,7 +100,7 @@ async def pull(
     Raises:
         ConfigError: The options are invalid for this run, or the export would overwrite the user's
             files.
-        Unreachable: Neither the host nor any peer responds to this user.
+        Unreachable: Neither the host nor any peer responds.
     """
     output = OutputFolder(target, "pull")
     options = _PullOptions(
@@ -108,7 +114,7 @@ async def pull(
         _check_options(manifest, options)
 
         weights_bytes = manifest.model.size.trainable_bytes
-        # A base model goes to the cache, which has its own check, and is linked from there.
+        # Exclude a base model: it is linked from the cache, whose disk space is checked separately.
         disk_bytes = weights_bytes + (0 if _has_base_model(manifest) else manifest.file_bytes)
         check_resources(manifest, target, disk_bytes, weights_bytes)
         is_adapter = manifest.is_adapter and not is_merged
@@ -136,7 +142,7 @@ async def _export(
     if not isinstance(options.round_number, int):
         with activity.step("waiting for the run's last rounds"):
             await _wait_for_last_rounds(reader)
-    before = await reader.retry(reader.status)  # later rounds may be only partly included
+    before = await reader.retry(reader.status)  # the run may advance during the download
     with activity.step("fetching the weights"):
         weights = await _fetch_round(reader, before.state, options.round_number)
     details = _position_in_log(weights)
@@ -290,7 +296,7 @@ async def _fetch_auxiliary_files(
 async def _provide_base_model(reader: RunReader, options: _PullOptions, folder: Path) -> str | None:
     """Returns the location of an adapter's base model, exporting it too if it is not on the Hub."""
     manifest = reader.manifest
-    if BASE_CONFIG in manifest.files:  # `write_result` writes it with the adapter
+    if BASE_CONFIG in manifest.files:  # `write_result` exports the base model too
         return str(options.target / BASE_FOLDER)
     if manifest.hub is not None or not _has_base_model(manifest):
         return manifest.hub

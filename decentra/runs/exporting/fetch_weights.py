@@ -1,4 +1,9 @@
-"""Downloads a run's trained weights for export, and derives the variants that `pull` offers.
+"""Downloads a run's trained weights for `decentra pull`, and optionally post-processes them.
+
+Weights are downloaded per fragment, a group of parameters that is synchronised as a unit. They are
+verified against the digests in the run's signed log. An earlier round is rebuilt from a checkpoint
+and the updates that followed it. Post-processing can average the last rounds, or reset the experts
+that certain peers trained.
 
 Shapes: N is the number of values in a fragment.
 """
@@ -35,8 +40,8 @@ class FetchedWeights:
     """A copy of a run's weights.
 
     Attributes:
-        layout: The run's layout.
-        vectors: fp32 [N] for each fragment. The functions below change them in place.
+        layout: The mapping of tensors to fragments.
+        vectors: fp32 [N] for each fragment. The functions below modify them in place.
         states: The state of each fragment in the log when its weights were fetched.
     """
 
@@ -46,10 +51,10 @@ class FetchedWeights:
 
 
 async def fetch_weights(reader: RunReader, round_number: int | None = None) -> FetchedWeights:
-    """Downloads the newest weights, or those of a round.
+    """Downloads the weights of round `round_number`, or the newest weights by default.
 
     Raises:
-        ConfigError: The source has not kept that round.
+        ConfigError: The requested round is no longer stored.
     """
     layout = await reader.layout()
     if round_number is None:
@@ -66,7 +71,7 @@ async def fetch_weights(reader: RunReader, round_number: int | None = None) -> F
     weights = await _fetch_kept_round(reader, layout, index, round_number)
     if not _is_round(weights, state, round_number):
         raise IntegrityError(
-            f"the kept weights are not those of round {round_number} in the log; try again, or "
+            f"the stored weights do not match round {round_number} in the log; try again, or "
             "tell the run's organiser"
         )
     return weights
@@ -143,7 +148,7 @@ async def _fetch_kept_round(
     for fragment in _with_progress(layout):
         files = listed.get(fragment.id)
         if files is None:
-            raise IntegrityError(f"the kept round lacks {fragment.id}; tell the run's organiser")
+            raise IntegrityError(f"the stored round lacks {fragment.id}; tell the run's organiser")
         weights.vectors[fragment.id] = await _replay(reader, fragment, files)
         weights.states[fragment.id] = FragmentState(
             fragment.id,
@@ -165,7 +170,7 @@ async def _replay(reader: RunReader, fragment: Fragment, files: FragmentFiles) -
         values_N.add_(decode_packet(packet, fragment).dense())
     if digest_of_weights(values_N) != files.newest_weights:
         raise IntegrityError(
-            f"the kept weights of {fragment.id} do not match their digest; tell the run's organiser"
+            f"the stored weights of {fragment.id} do not match their digest; tell the organiser"
         )
     return values_N
 
@@ -176,7 +181,7 @@ async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int
     The mean covers only the rounds whose updates the host still stores.
 
     Returns:
-        The largest number of rounds that a fragment's mean covers.
+        The number of averaged rounds. If this differs between fragments, the maximum is returned.
     """
     newest_entry = max(state.entry for state in weights.states.values())
     num_entries = num_entries_to_read(weights.states.values())

@@ -1,4 +1,9 @@
-"""Writes the result of a run as a standard transformers or PEFT folder."""
+"""Writes a run's trained weights as a standard transformers or PEFT folder.
+
+The model's configuration and tokenizer files come from the organiser, so the configuration and the
+tensor shapes are checked against the manifest (the run's immutable configuration). A recipe run is
+a run that uses the built-in training script rather than a custom loop.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,7 @@ class TrainedModel:
         files: The model's small files, such as its configuration and tokenizer, by name.
         state: The trained tensors, fp32, by name.
         frozen: The file with the model's frozen tensors, if the run has one.
-        training: The rounds and the peers, for the model card.
+        training: The round count and per-peer metrics, for the model card.
     """
 
     manifest: Manifest
@@ -107,7 +112,7 @@ class TrainedModel:
         """Returns the trained and the frozen tensors, by name.
 
         Raises:
-            IntegrityError: The file with the frozen tensors is damaged.
+            IntegrityError: The file with the frozen tensors is corrupt.
         """
         if self.frozen is None:
             return dict(self.state)
@@ -131,7 +136,7 @@ def write_result(folder: Path, trained: TrainedModel, base: str | None) -> str |
         empty string if the run does not record which one.
 
     Raises:
-        IntegrityError: The run's tensors do not fit its files.
+        IntegrityError: The trained tensors do not match the model's configuration.
     """
     if EXPORTED_TENSORS_FILE in trained.files:  # the tensor names come from a user's module or PEFT
         write_listed_tensors(folder, trained.files, trained.state, trained.frozen)
@@ -204,7 +209,7 @@ def _checked_adapter(trained: TrainedModel, config: PreTrainedConfig) -> LoraCon
     check_adapter_limits(config, adapter, max_adapter_parameters(trained.manifest))
     found = {name: tuple(tensor.shape) for name, tensor in trained.state.items()}
     if not adapter.target_parameters:
-        raise IntegrityError("the run's adapter names no experts; tell its organiser")
+        raise IntegrityError("the run's adapter targets no experts; tell its organiser")
     expected = adapter_weights(build_adapted_meta_model(config, adapter)).shapes
     check_tensors_fit(found, expected, "the run's adapter")
     return adapter

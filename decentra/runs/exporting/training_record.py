@@ -1,4 +1,9 @@
-"""Collects the training details and per-peer metrics for a model card. No I/O."""
+"""Collects the training details and per-peer metrics for an exported model's card.
+
+The card lists each peer's held-out loss and the number of its tokens that were merged into the
+model. It also summarises the run's stages, which are phases with their own budget, learning rate
+and dataset. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ LOSSES = "Each peer measured the losses on its own held-out data."
 def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
     """Returns the training record of a synchronous run, with metrics for the exported round.
 
-    `unfinished` is the notice from the round's `CoverageReport`.
+    `unfinished` is a notice that the exported round is not the final one, or an empty string.
     """
     warnings = [unfinished]
     lacking = [peer["name"] for peer in result["peers"] if peer["coverage"] < MIN_COVERAGE]
@@ -40,7 +45,7 @@ def async_record(
 ) -> TrainingRecord:
     """Returns the training record of an asynchronous run.
 
-    The record has each trainer's newest evaluation of the exported weights or their ancestors.
+    The record has each peer's newest evaluation of the exported weights or their ancestors.
 
     Args:
         state: The run's state.

@@ -1,7 +1,11 @@
-"""Averages the weights of a run's last rounds.
+"""Averages the weights of a run's last rounds, for `decentra pull`.
 
 At a high learning rate the newest weights carry the noise of the last batches, and the mean usually
 has a lower loss. After the learning rate has decayed, the newest weights have the lower loss.
+
+Earlier weights are recovered by subtracting recent updates from the newest weights. The run log
+lists these updates, and each is stored as a packet (a serialised, compressed update). Averaging is
+done per fragment, a group of parameters that is synchronised as a unit.
 
 Shapes: N is the number of values in a fragment.
 """
@@ -22,16 +26,16 @@ from decentra.ids import Digest, FragmentId
 from decentra.protocol import log
 
 ROUNDS_PER_AVERAGED_ROUND = 6  # the mean covers the last sixth of a run
-MAX_AVERAGED_ROUNDS = 16  # a host keeps about this many updates
-OTHER_ENTRIES_PER_ROUND = 10  # in addition to at most one commit per fragment
+MAX_AVERAGED_ROUNDS = 16  # the host retains about this many recent updates
+OTHER_ENTRIES_PER_ROUND = 10  # allowance for log entries that are not updates
 
 
 def is_averaged(manifest: Manifest, stage: StageSpec, progress: float | None) -> bool:
-    """Returns whether `pull` averages: in pretraining, unless the learning rate has decayed.
+    """Returns True for a pretraining run whose learning rate has not fully decayed.
 
     Args:
         manifest: The run's manifest.
-        stage: The run's current stage.
+        stage: The run's current phase, which has its own budget and learning rate schedule.
         progress: The completed fraction of the stage's budget, or None if it has no budget.
     """
     has_decayed = stage.lr_decay > 0 and progress == 1
@@ -56,7 +60,7 @@ def updates_before(
     """Returns the updates to undo for averaging, newest first, stopping at a rollback.
 
     Args:
-        fragment_state: The state of the fragment with its newest weights.
+        fragment_state: The fragment's current state in the log.
         entries: The newest entries of the log, oldest first, as `log.parse_entry` returns them.
     """
     updates = []
@@ -77,7 +81,7 @@ def mean_of_last(newest_N: Tensor, packets: Sequence[bytes], fragment: Fragment)
     Args:
         newest_N: The fragment's newest weights, fp32.
         packets: The encoded updates that produced these weights, newest first.
-        fragment: The fragment.
+        fragment: The fragment that the weights belong to.
 
     Returns:
         `newest_N`.

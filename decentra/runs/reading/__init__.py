@@ -1,1 +1,4 @@
-"""Reads a run from its host, its peers or a folder. Begin with `reader` and `sources`."""
+"""Reads a run's status and weights from its host, its peers or a local directory.
+
+`reader` defines the interface, and `sources` selects an implementation.
+"""

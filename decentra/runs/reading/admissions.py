@@ -1,8 +1,14 @@
-"""Finds and stores this user's admissions to a run, which allow reading from its peers.
+"""Stores and finds the local credentials that let `status` and `pull` work without the host.
 
-An admission is the signed credential that the host issues when someone joins. A peer keeps its
-admission in its state directory. A user who only reads the run receives an observer admission,
-along with the peers' addresses, whenever `status` or `pull` reaches the host.
+When the host is offline, these commands query the peers instead. Peers only answer requests that
+carry a credential signed by the host, which the code calls an admission. This module looks for two
+kinds of credential on the local machine:
+
+    Peer credential: Issued when a peer joins the run, and saved in that peer's state directory.
+    Observer credential: Read-only, for a user who does not train. It is saved together with the
+        peers' addresses when `status` or `pull` reaches the host.
+
+Each credential is verified on loading, along with the saved manifest (the run's configuration).
 """
 
 from __future__ import annotations
@@ -26,20 +32,20 @@ from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, MANIFEST_FILE
 from decentra.storage.contacts import Contact, read_contacts, write_contacts
 from decentra.storage.files import Folder
 
-# These are inside this user's `run_state_dir`.
+# Paths inside the user's local data directory for a run (`run_state_dir`).
 OBSERVER_DIR = ".observer"
-ELSEWHERE_DIR = ".elsewhere"  # one file per custom state directory, containing its path
-OBSERVER_FILE = "admission"  # the private key and credentials, in one file so they always match
+ELSEWHERE_DIR = ".elsewhere"  # records the paths of state directories chosen with --dir
+OBSERVER_FILE = "admission"  # the private key and its credential, replaced together atomically
 
 
 @dataclass(frozen=True)
 class LocalAdmission:
-    """A locally stored admission of a peer or observer. It may have been revoked since.
+    """A peer's or observer's saved credential. The organiser may have revoked it since.
 
     Attributes:
-        root: The directory in which the admission is stored.
+        root: The directory that contains the credential.
         key: The key pair of the peer or observer.
-        credentials: The verified credentials.
+        credentials: The serialised credential, whose signature has been verified.
         manifest: The run's verified manifest.
     """
 
@@ -57,10 +63,10 @@ def register_state_dir(run: RunId, root: Path) -> None:
 
 
 def find_admissions(invite: Invite) -> list[LocalAdmission]:
-    """Returns the admissions of this user's peers or, if there are none, the observer admission.
+    """Returns all local peer credentials for a run, or else the observer credential.
 
-    This prevents a revoked peer from falling back to an observer admission that it obtained
-    earlier.
+    The observer credential is ignored whenever a peer credential exists. Otherwise, a user whose
+    peer was revoked would silently keep reading the run as an observer.
     """
     admissions = _find_peers(invite)
     if admissions:
@@ -70,7 +76,7 @@ def find_admissions(invite: Invite) -> list[LocalAdmission]:
 
 
 def find_invited_peers(invite: Invite, own_folder: Path | None = None) -> list[LocalAdmission]:
-    """Returns this user's peers that joined with this invite, and the peer in `own_folder`."""
+    """Returns the local peer credentials obtained with `invite`, plus any in `own_folder`."""
     peers = _find_peers(invite, [] if own_folder is None else [own_folder])
     return [peer for peer in peers if peer.root == own_folder or _came_with(invite, peer)]
 
@@ -84,7 +90,7 @@ def _find_peers(invite: Invite, known_roots: Iterable[Path] = ()) -> list[LocalA
         for note in sorted(base.glob(f"{ELSEWHERE_DIR}/*")):
             roots.append(Path(os.fsdecode(note.read_bytes())))
     for root in roots:
-        with suppress(DecentraError, OSError):  # the folder may be gone, or serve another run now
+        with suppress(DecentraError, OSError):  # the folder may be gone, or be for another run
             credentials = (root / CREDENTIALS_FILE).read_bytes()
             admissions.append(_verified(invite, root, load_key(root / KEY_FILE), credentials))
     return admissions
@@ -97,15 +103,15 @@ async def remember_as_observer(
     key: Keypair,
     peers: Iterable[PeerView],
 ) -> None:
-    """Saves an observer admission and the peers' addresses, for use when the host is offline.
+    """Saves an observer credential and the peers' addresses, for use when the host is offline.
 
-    Errors are ignored, because reading from the host does not depend on the saved data.
+    Errors are ignored. The saved data is only a fallback, and the current command does not need it.
 
     Args:
-        invite: The reader's invite.
+        invite: The invite that `client` connected with.
         manifest: The run's verified manifest.
         client: A client that is connected to the host.
-        key: The identity of `client`.
+        key: The key pair that `client` authenticates with.
         peers: The peers reported by the host.
     """
     contacts = tuple(Contact(peer.peer, peer.addresses) for peer in peers if peer.is_live)
@@ -121,7 +127,10 @@ async def remember_as_observer(
 
 
 def _has_observer_of(invite: Invite) -> bool:
-    """Returns whether the saved observer joined with this invite, not a possibly revoked one."""
+    """Returns whether an observer credential is saved and was obtained with `invite`.
+
+    A credential from a different invite is not reused, because that invite may have been revoked.
+    """
     observer = _read_observer(invite)
     return observer is not None and _came_with(invite, observer)
 

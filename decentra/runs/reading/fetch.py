@@ -1,6 +1,8 @@
-"""Downloads the files needed for training into the cache: manifest, tokenizer and model.
+"""Downloads the files needed for training into the local cache: manifest, tokenizer and model.
 
-This module uses the network, so the trainer's process never imports it.
+The manifest is the run's immutable configuration. A peer consists of two processes: the trainer,
+and the sidecar, which handles networking. The sidecar downloads the files and then notifies the
+trainer. This module uses the network, so the trainer never imports it.
 """
 
 from __future__ import annotations
@@ -51,9 +53,9 @@ async def fetch_model(
         The folder with the files.
 
     Raises:
-        ConfigError: The run does not fit this machine.
+        ConfigError: This machine has too little memory or disk space for the run.
         Unreachable: The host does not answer.
-        IntegrityError: A file contradicts the manifest.
+        IntegrityError: A file does not match the manifest.
     """
     events = LogEvents(run=invite.run_id[:8])
     return await retry(partial(_fill_cache, invite, with_weights=with_weights), retry_for_s, events)
@@ -105,12 +107,12 @@ async def fetch_for_trainer(
         retry_for_s: How long to retry the first connection to the host.
 
     Returns:
-        How long to retry the subsequent admission request. This is infinite once the host has
-        accepted a new peer's invite, so that an outage does not waste the download and the
-        preparation.
+        How long the caller should retry joining the run. This is infinite once the host has
+        accepted a new peer's invite, so that the peer does not exit during a host outage after it
+        has downloaded and loaded the model.
 
     Raises:
-        Refused: The run has ended or would not admit this peer, so the trainer loads nothing.
+        Refused: The run has ended or would reject this peer.
         TrainingError: The trainer has exited, for example after Ctrl-C.
     """
     fetching = _fetch_training_files(invite, config, retry_for_s)
@@ -124,10 +126,11 @@ async def fetch_for_trainer(
 
 
 async def _fetch_stages(invite: Invite, config: PeerConfig) -> tuple[bytes, ...]:
-    """Returns the plans of stages added after the first, so `join` can confirm the current dataset.
+    """Returns the serialised settings of the stages that were added after the run was created.
 
-    Returns an empty tuple if the host is offline. The trainer checks the dataset again before
-    reading it.
+    A stage is a phase of a run with its own budget, learning rate and dataset. `join` uses these
+    settings to confirm the current dataset. The result is empty if the host is offline, which is
+    safe because the trainer checks the dataset again before reading it.
     """
     manifest = cached_manifest(invite.run_id)
     if manifest is None or manifest.dataset is None or config.data:
@@ -156,9 +159,9 @@ async def _fetch_training_files(invite: Invite, config: PeerConfig, retry_for_s:
     if await check_admission(invite, config, root, LogEvents(run=invite.run_id[:8]), retry_for_s):
         retry_for_s = math.inf
     await fetch_model(invite, retry_for_s)
-    manifest = cached_manifest(invite.run_id)  # the trainer reports it if there is none
+    manifest = cached_manifest(invite.run_id)  # if it is missing, the trainer reports the error
     if manifest is not None and manifest.is_from_scratch:
-        # The frozen weights of such a run are a few buffers at most.
+        # This download is small: when training from scratch, at most a few buffers are frozen.
         await fetch_model(invite, retry_for_s, with_weights=True)
     return retry_for_s
 

@@ -1,6 +1,10 @@
 """Reads a run from the organiser's folder or from a peer's state directory, without a host.
 
-The log's entries are verified against the service's signature, and the weights against the log.
+Both contain the run log, a signed, append-only log of updates and membership changes. Weights are
+stored per fragment (a group of parameters that is synchronised as a unit), as a checkpoint plus the
+later updates. These are saved as blobs, which are content-addressed files.
+
+Log entries are verified against the host's signature, and weights against the digests in the log.
 """
 
 from __future__ import annotations
@@ -54,13 +58,13 @@ class _StoredRun:
     """The parts of a run that a folder contains.
 
     Attributes:
-        root: The folder with the state file.
+        root: The host's or peer's state directory.
         signed_log: The run's log. Its state reflects the newest weights in the folder.
         blobs: The checkpoints, updates and other files. Writes go to a temporary folder.
-        layout: The run's layout.
+        layout: The mapping of tensors to fragments.
         files: The files needed to rebuild each fragment's newest weights.
-        history: The round history, or None unless this is a host's folder.
-        checkpoints: The checkpoints of complete rounds that a host has kept.
+        history: The index for rebuilding earlier rounds, or None for a peer's directory.
+        checkpoints: The full-model checkpoints that the host has retained.
     """
 
     root: Path
@@ -74,7 +78,7 @@ class _StoredRun:
 
 @dataclass(frozen=True)
 class FolderReader(RunReader):
-    """Reads the folder of a host.
+    """Reads a run from the host's state directory.
 
     Attributes:
         stored: The log and the weights.
@@ -162,7 +166,7 @@ class PeerFolderReader(FolderReader):
 
 @contextmanager
 def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
-    """Opens the organiser's folder of a run that has been hosted. See `open_source`."""
+    """Opens the organiser's run directory. A host must have run in it at least once."""
     manifest = run.manifest()
     folder = Folder(run.host)
     trust = TrustChain(manifest.run_id(), folder.read(RUN_PUBLIC_KEY_FILE) or b"")
@@ -184,7 +188,7 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
 
 @contextmanager
 def open_peer_folder(root: Path) -> Iterator[PeerFolderReader]:
-    """Opens a peer's state directory. See `open_source`."""
+    """Opens a peer's state directory for reading."""
     folder = Folder(root)
     replica = _replica_state(folder, USE_THE_HOST)
     manifest = RunDir(root).manifest()

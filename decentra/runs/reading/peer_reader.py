@@ -1,4 +1,10 @@
-"""Reads a run from its peers while the host is offline, using the newest log among them."""
+"""Reads a run from its peers while the host is offline.
+
+The run's state comes from the peer with the newest run log (the signed log of updates and
+membership changes). Weights are downloaded per fragment, a group of parameters that is synchronised
+as a unit. Peers do not store everything: the initial weights and the loss history are only
+available from the host.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +44,13 @@ class _Newest:
 
 @dataclass(frozen=True)
 class PeerReader(RunReader):
-    """Reads the data that peers store: the newest weights, recent updates and small files.
+    """Reads the data that peers store: the newest weights, recent updates and config files.
 
     Attributes:
         survey: Queries the peers.
-        downloader: Fetches blobs from the peers.
-        newest: The latest survey result. It is refreshed after a failed request, because the peers
-            may have advanced to a later round.
+        downloader: Downloads weights and files from the peers.
+        newest: The peers' latest responses. They are refreshed after a failed request, because the
+            peers may have advanced to a later round.
     """
 
     survey: PeerSurvey

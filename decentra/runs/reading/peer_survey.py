@@ -1,8 +1,13 @@
-"""Queries a run's peers for its state while the host is offline, using an earlier admission.
+"""Queries a run's peers for the run's state while the host is offline.
 
-The admitted peer may still be running on this machine, and two p2p nodes cannot share an identity.
-The reader therefore uses a temporary identity, to which the admitted peer or observer delegates its
-credentials.
+Each peer returns its copy of the run log (the signed, append-only log of updates and membership
+changes) and its own status. The newest log determines the state. The log tracks the weights per
+fragment, a group of parameters that is synchronised as a unit.
+
+Peers only answer requests that carry a credential (an "admission"), so the query uses one that a
+local peer or observer saved earlier. That peer may still be running, and two p2p nodes cannot share
+an identity. The query therefore runs under a temporary identity, and the saved credential is
+delegated to it.
 """
 
 from __future__ import annotations
@@ -36,8 +41,8 @@ from decentra.storage.contacts import MAX_CONTACTS, Contact, read_contacts, writ
 from decentra.storage.files import Folder
 
 FIRST_ANSWER_S = 3 * timing.CALL_S
-# How long to wait for other peers after the first response, whose log may be stale. A peer behind
-# NAT responds late, because its direct addresses are probed for 2.5 s before its relay is tried.
+# How long to wait for more responses after the first, since other peers may have a newer log. Peers
+# behind NAT respond late: their direct addresses are probed for 2.5 s before a relay is tried.
 OTHER_ANSWERS_S = timing.DIAL_S + timing.RECONNECT_S
 
 
@@ -48,7 +53,7 @@ class SurveyResult:
     Attributes:
         status: The verified state. Peers that responded are marked as live, with their
             self-reported counters.
-        entries: The signed log entries, starting with the newest snapshot.
+        entries: The signed log entries, starting with the newest snapshot of the run's state.
         sources: The peers that responded, starting with those that have the newest weights.
     """
 
@@ -83,7 +88,7 @@ class PeerSurvey:
     """Queries the peers from saved contacts and from the DHT. Create it with `open_survey`.
 
     Attributes:
-        admission: The admission that is presented to the peers.
+        admission: The credential that is presented to the peers.
         exchange: Sends requests to the peers.
     """
 
@@ -104,7 +109,7 @@ class PeerSurvey:
         """Queries all known peers and returns their combined view of the run.
 
         Raises:
-            Unreachable: No peer answers, or all refuse this user's admissions.
+            Unreachable: No peer answers, or all peers reject the local credentials.
         """
         reasons: list[str] = []
         await self._look_up_contacts()
@@ -169,7 +174,7 @@ class PeerSurvey:
 def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
     logs = [answer.signed_log for answer in answers.values()]
     newest = max(logs, key=lambda signed_log: signed_log.position)
-    # A revoked peer's log is signed and therefore usable, but nothing else it reports is trusted.
+    # The host signs the log, so even a revoked peer's copy is valid. Its other reports are ignored.
     revoked = set[str]().union(*(signed_log.state.revoked for signed_log in logs))
     admitted = {peer: answer for peer, answer in answers.items() if peer not in revoked}
     if not admitted:
@@ -208,7 +213,7 @@ async def open_survey(
 
     Args:
         invite: The invite, which specifies the run and its bootstrap nodes.
-        admissions: At least one result of `find_admissions`.
+        admissions: One or more saved credentials, as returned by `find_admissions`.
 
     Raises:
         Unreachable: The node does not start.
@@ -224,7 +229,7 @@ async def open_survey(
 
 
 class _QuietEvents(LogEvents):
-    """Logs the node's events at debug level, since the reader already reports the host's outage."""
+    """Logs p2p events at debug level, to avoid repeating the warning that the host is offline."""
 
     def emit(self, event: str, **fields: object) -> None:
         super().emit(f"reader-{event}", **fields)

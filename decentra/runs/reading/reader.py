@@ -1,7 +1,16 @@
-"""Reads a run without training in it. Every file is verified against its digest.
+"""Provides read-only access to a run's status, weights and files.
 
 `status`, `history` and `pull` all use a `RunReader`. `HostReader` reads from the host. The
-`sources` module selects a different reader when the host is offline.
+`sources` module selects a different reader when the host is offline. Every file is verified against
+its digest.
+
+Terms:
+    Averaging service: The coordinator (a gRPC server) on the host.
+    Log: The run's signed, append-only log of updates and membership changes.
+    Manifest: The run's immutable configuration.
+    Fragment: A group of parameters that is synchronised as a unit.
+    Blob: A content-addressed file.
+    Observer: A client with a read-only credential.
 """
 
 from __future__ import annotations
@@ -97,7 +106,7 @@ class RunReader(ABC):
 
     @abstractmethod
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
-        """Returns the first `limit` entries that the source has after number `after`."""
+        """Returns up to `limit` log entries that follow entry number `after`."""
 
     @abstractmethod
     async def fetch(self, request: GetBlob, max_bytes: int) -> bytes:
@@ -123,7 +132,7 @@ class RunReader(ABC):
         return ()
 
     async def round_history(self) -> RoundHistory | None:
-        """Returns the history for rebuilding earlier rounds, or None unless reading a host."""
+        """Returns the index for rebuilding earlier rounds, or None if the source is a peer."""
         return None
 
     async def shares(self) -> Sequence[Share]:
@@ -136,7 +145,7 @@ class RunReader(ABC):
         return await self.retry(lambda: self.fetch(GetBlob(digest), max_bytes))
 
     async def layout(self) -> Layout:
-        """Returns the run's verified layout."""
+        """Returns the verified layout, which maps tensors to fragments."""
         return unpack_layout(await self.blob(self.manifest.layout_digest), self.manifest)
 
     async def old_update(self, digest: Digest, max_bytes: int) -> bytes:
@@ -144,7 +153,7 @@ class RunReader(ABC):
         return await self.fetch(GetBlob(digest), max_bytes)
 
     async def small_file(self, name: str) -> bytes:
-        """Returns a file that holds no weights, after it has passed the sanitiser."""
+        """Returns a non-weight file, such as the tokenizer, after checking that it is safe."""
         if len(self.manifest.files[name]) != 1:
             raise IntegrityError(
                 f"{name} of run '{self.manifest.name}': expected {PART_BYTES} bytes at most"
@@ -152,10 +161,10 @@ class RunReader(ABC):
         return sanitiser.sanitise(name, await self._file_part(name, 0))
 
     async def small_files(self) -> dict[str, bytes]:
-        """Returns all files of the model that hold no weights, by name."""
+        """Returns all of the model's non-weight files, by name."""
         unknown = self.manifest.files.keys() - set(files_to_fetch(self.manifest))
         sanitiser.warn_of_dropped(
-            "ignoring files of the run that are not a model's", sorted(unknown)
+            "ignoring files of the run that are not model files", sorted(unknown)
         )
         files = {}
         for name in small_files_to_fetch(self.manifest):
@@ -163,7 +172,7 @@ class RunReader(ABC):
         return files
 
     async def save_large_file(self, name: str, path: Path) -> None:
-        """Downloads a file to `path`. An interrupted download keeps its complete parts."""
+        """Downloads a file to `path`. An interrupted download resumes at the last full chunk."""
         num_parts = len(self.manifest.files[name])
         partial_path = path.with_name(f"{path.name}.part")
         with partial_path.open("ab") as file:
@@ -187,7 +196,7 @@ class HostReader(RunReader):
     Attributes:
         client: Calls the averaging service.
         downloader: Fetches blobs through `client`.
-        remember: A callback that saves an observer admission and the given peers' addresses. None
+        remember: A callback that saves an observer credential and the given peers' addresses. None
             when reading with a peer's credentials.
         local: A source on this machine, which is tried before downloading.
     """
@@ -201,7 +210,7 @@ class HostReader(RunReader):
         return await self.client.status(self.manifest, with_counters=False)
 
     async def live_status(self) -> RunStatus:
-        """Returns the live status, and saves what is needed to query peers without the host."""
+        """Returns the live status, and saves a credential and peer addresses for host outages."""
         status = await self.client.status(self.manifest)
         if self.remember is not None:
             await self.remember(status.swarm.peers)
@@ -210,14 +219,14 @@ class HostReader(RunReader):
     async def history(self) -> History:
         """Downloads and verifies the full log, which only the host has.
 
-        After a take-over, the log starts at a snapshot.
+        After failover to a new host, the log starts at a snapshot of the run's state.
         """
         entries = []
         signed_log = SignedLog(self.manifest, self.trust)
         number = 0
         while batch := await self.signed_entries(number, ENTRIES_PER_REQUEST):
             for signed in batch:
-                # One at a time, because a snapshot may follow a gap.
+                # Add entries one at a time, because the log may have a gap before a snapshot.
                 for verified in signed_log.extend([signed]).entries:
                     position = verified.position
                     entries.append(
@@ -295,14 +304,14 @@ async def open_reader(
 ) -> AsyncIterator[HostReader]:
     """Connects to a run's host.
 
-    A peer's admission stays valid after its invite expires. If the host rejects the invite, this
+    A peer's credential stays valid after its invite expires. If the host rejects the invite, this
     function therefore uses the credentials of a local peer that joined with the same invite.
 
     Args:
         invite: The invite to the run.
         needs_weights: Whether to join as an observer, which is required to download weights.
             Reading the status and the log requires only the invite's token.
-        local: See `HostReader`.
+        local: A reader for a local copy of the run, which is tried before downloading.
         known: A known state of the run, used to find the host's current address and to reject hosts
             that have been replaced.
         own_folder: The state directory of a local peer whose credentials may be used, if known.

@@ -1,4 +1,9 @@
-"""Chooses where a run is read from: its host, its peers, or a folder."""
+"""Chooses where a run is read from: its host, its peers, or a folder.
+
+`status`, `history` and `pull` try the host first. If it is offline, they can query the peers with a
+locally saved credential (an "admission"), or read the organiser's run directory. Each source is
+wrapped in a `RunReader`.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +30,11 @@ if TYPE_CHECKING:  # hivemind loads slowly, and is not installed on every platfo
 class HostOrPeers(AsyncExitStack):
     """Provides a reader for an invite, and keeps its connections open until the context exits.
 
-    The methods raise `Unreachable` if neither the host nor any peer responds to this user.
+    The methods raise `Unreachable` if neither the host nor any peer responds.
 
     Args:
         invite: The invite to the run.
-        needs_weights: See `open_reader`.
+        needs_weights: Whether the caller will download weights, which requires a credential.
     """
 
     def __init__(self, invite: Invite, *, needs_weights: bool = False) -> None:
@@ -91,11 +96,11 @@ class HostOrPeers(AsyncExitStack):
 
 
 async def fetch_history(invite: Invite) -> History:
-    """Downloads and verifies a run's history. Raises as `open_reader` and `RunReader` do."""
+    """Downloads and verifies a run's history. Only the host can provide it."""
     async with HostOrPeers(invite) as source:
         reader = await source.reader()
         if not isinstance(reader, HostReader):
-            raise Unreachable("only the host has the whole log; try again when it answers")
+            raise Unreachable("only the host has the full log; try again when it is online")
         return await reader.history()
 
 
@@ -114,7 +119,7 @@ async def open_source(
 
     Raises:
         ConfigError: The folder has no run, or no weights.
-        Unreachable: The host of an invite does not answer, and no peer answers this user.
+        Unreachable: `source` is an invite, and neither the host nor any peer responds.
         IntegrityError: The folder's log has been modified.
     """
     async with AsyncExitStack() as stack:

@@ -148,7 +148,7 @@ def test_long_slices_are_named_until_the_first_round() -> None:
     assert not SlicedRun(anna=400).status()["coverage_warnings"], "nobody to drift from"
     run = SlicedRun(anna=400, ben=300)
     (advice,) = run.status()["coverage_warnings"]
-    assert "up to 100 steps" in advice
+    assert "up to 100 local steps" in advice
     run.close(anna=1, ben=1)
     assert not run.status()["coverage_warnings"]
 

@@ -166,11 +166,11 @@ def test_few_held_out_places_are_announced(
     text = "a" * (parquet_worker.CACHE_BYTES // 2500)
     write_parquet(server.folder, [{"text": f"{number}{text}"} for number in range(1300)])
     assert list_dataset([server.url], None, None, needs_text=True).num_held_out_places == 64
-    assert "few places" not in capfd.readouterr().err
+    assert "few ranges" not in capfd.readouterr().err
     for number in range(2):
         (server.folder / f"copy-{number}.parquet").hardlink_to(server.folder / "train-0.parquet")
     assert list_dataset([server.url], None, None, needs_text=True).num_held_out_places == 1
-    assert "few places (1)" in capfd.readouterr().err
+    assert "few ranges (1)" in capfd.readouterr().err
 
 
 # ---------------------------------------------------------------- the order
