@@ -32,13 +32,13 @@ app = typer.Typer(
 model_app = typer.Typer(
     cls=CommandGroup,
     rich_markup_mode=None,
-    help="For model builders: merge, upcycle, slice and inspect models.",
+    help="Merge or truncate models, convert them to MoE, or inspect routing.",
 )
 app.add_typer(model_app, name="model")
 library_app = typer.Typer(
     cls=CommandGroup,
     rich_markup_mode=None,
-    help="Collect adapters from several owners, and route each question to one of them.",
+    help="Collect adapters from several owners, and route each prompt to one of them.",
 )
 app.add_typer(library_app, name="library")
 
@@ -65,7 +65,7 @@ RunDirArg = Annotated[
 ModelArg = Annotated[
     str,
     typer.Argument(
-        help="a model folder, an invite, a file containing an invite, or owner/name on the Hub",
+        help="a model folder, a Hub ID, an invite, or a file containing an invite",
         metavar="MODEL",
         callback=_checked_model,
     ),
@@ -78,14 +78,14 @@ VerboseOpt = Annotated[bool, typer.Option("--verbose", "-v", help="log every pro
 LogJsonOpt = Annotated[bool, typer.Option("--log-json", help="write log lines as JSON")]
 ServiceOpt = Annotated[
     list[str] | None,
-    typer.Option(help="host:port of the averaging service; default: the host's last address"),
+    typer.Option(help="host:port of the run's coordinator; default: the host's last address"),
 ]
 AnswersOpt = Annotated[
     Path | None,
     typer.Option(
         "--answers",
         help="generate an answer for every test row, and write the full answers to this new file "
-        "as JSON lines. With most chat templates, only the first question of each chat is answered",
+        "as JSON lines. With most chat templates, only the first turn of each chat is answered",
     ),
 ]
 ChrfOpt = Annotated[
@@ -175,11 +175,14 @@ def parse_invite_argument(text: str) -> Invite:
 
 
 def organiser_folder(text: str) -> Path | None:
-    """Returns an `InviteArg` as a path if it is a run directory with a run key, otherwise None."""
+    """Returns `text` as a path if it is the organiser's run directory, otherwise None.
+
+    That directory is recognised by run.key, the organiser's private signing key.
+    """
     from decentra.runs.run_dir import RunDir
 
     root = Path(os.path.expanduser(text.strip()))
-    # `Path.is_file` would raise for an invite, which exceeds the maximum file name length.
+    # `text` may be an invite. Invites are too long for a file name, so `Path.is_file` would raise.
     return root if os.path.isfile(RunDir(root).run_key_file) else None
 
 

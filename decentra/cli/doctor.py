@@ -1,4 +1,8 @@
-"""`decentra doctor`: checks this machine and its connection to a run."""
+"""`decentra doctor`: checks this machine and its connection to a run.
+
+The checks are implemented in `decentra.doctor`, and each returns a `Finding` with a severity and a
+suggested fix. One check covers the state directory, where a peer stores its key and weights.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +96,7 @@ def doctor(
 
 
 def _own_host(invite_source: str) -> OwnHost | None:
-    """Returns the host's settings if `invite_source` is a run directory, otherwise None."""
+    """Returns the host's network settings if `invite_source` is a run directory, otherwise None."""
     from decentra.doctor.own_host import OwnHost
     from decentra.runs.run_dir import RunDir
 

@@ -21,11 +21,12 @@ from decentra.runtime.cgroups import cpu_quota
 
 HIDDEN_ARGUMENTS_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
 OPENMP_VARIABLES = {"OMP_WAIT_POLICY": "PASSIVE"}
-# Read at import, before `share_cores` sets a default that is meant for a single process.
+# The thread count for each process of a multi-GPU job. It is read at import time, because
+# `share_cores` may later set OMP_NUM_THREADS to a value that suits only a single process.
 THREADS_PER_RANK = os.environ.get("OMP_NUM_THREADS", "1")
 _INVITE_PREFIX = re.compile(r"decentra[0-9]{1,4}_")
 
-# ---------------------------------------------------------------- arguments
+# ---------------------------------------------------------------- Arguments
 
 
 def hide_invites() -> None:
@@ -33,7 +34,7 @@ def hide_invites() -> None:
 
     All users of a machine can read a command line, but only the owner can read the environment. The
     invites are therefore passed in an environment variable, and the new process restores them in
-    `sys.argv`. This also keeps them out of the command line of the forked sidecar.
+    `sys.argv`. Forked child processes then do not expose them either.
     """
     if HIDDEN_ARGUMENTS_VARIABLE in os.environ:
         hidden = json.loads(os.environ.pop(HIDDEN_ARGUMENTS_VARIABLE))
@@ -52,7 +53,7 @@ def hide_invites() -> None:
     os.execve(sys.executable, [sys.executable, *arguments], variables)
 
 
-# ---------------------------------------------------------------- cores
+# ---------------------------------------------------------------- CPU threads
 
 
 def share_cores() -> None:
@@ -72,7 +73,7 @@ def share_cores() -> None:
         os.environ.setdefault("OMP_NUM_THREADS", str(num_threads))
 
 
-# ---------------------------------------------------------------- terminal
+# ---------------------------------------------------------------- Terminal
 
 
 def tolerate_non_utf8_terminal() -> None:
@@ -101,8 +102,8 @@ def _ascii_substitute(char: str) -> str:
 def sanitise_warnings_and_logs() -> None:
     """Removes terminal escape sequences from warnings and logs.
 
-    Libraries may quote untrusted model files in these messages. Each warning is also printed only
-    once, on one line. By default, Python repeats it whenever an import adds a warning filter.
+    Libraries may quote untrusted model files in these messages. Warnings are also deduplicated,
+    because Python shows a warning again whenever an import adds a warning filter.
     """
     printed: set[str] = set()
 
@@ -131,7 +132,7 @@ def _print_traceback(_kind: object, error: BaseException, _traceback: object) ->
     sys.stderr.write(without_escapes("".join(traceback.format_exception(error))))
 
 
-# ---------------------------------------------------------------- home directory
+# ---------------------------------------------------------------- Home directory
 
 
 def is_usable_home(home: str) -> bool:

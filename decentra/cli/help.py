@@ -16,38 +16,41 @@ INTRODUCTION = """Fine-tune a language model across peers that each use their ow
   decentra join INVITE --data my-chats.jsonl
   decentra pull INVITE my-model
 
-If the model is a mixture of experts, each peer trains a subset of them.
-Without --model, the peers train a new model from scratch.
+Peers can also split an MoE's experts, or train from scratch (omit --model).
 """
 GROUPS = {
     "Start here": {
-        "init": "create a run",
-        "host": "serve a run, and print invites for the other peers",
+        "init": "create a training run for a model",
+        "host": "start the run's coordinator, and print invites for peers",
         "join": "join a run and train on this machine",
-        "status": "show peers, losses, and what the run is waiting for",
-        "pull": "download the model",
+        "status": "show a run's progress, losses and peers",
+        "pull": "download the trained model",
         "eval": "compare a model with its base model on your test data",
-        "generate": "ask a model a question, or continue a text",
+        "generate": "generate text from a prompt",
     },
     "Peers": {
-        "show": "describe a run, and what it reveals about your data",
+        "show": "show a run's settings, requirements and privacy risks",
         "doctor": "check this machine and its connection to a run",
-        "store": "store and serve the model, without training",
+        "store": "keep a backup copy of a run's weights, without training",
     },
     "Organisers": {
-        "simulate": "estimate each peer's gain by simulating a run locally",
-        "invite, revoke": "create another invite; revoke an invite or a peer",
-        "stage": "cool down, extend, or change the learning rate or dataset",
-        "stop, resume": "end the run; continue a run that has ended",
-        "excuse, allow": "skip an absent peer; exempt a peer from clipping",
-        "history": "plot each peer's loss, and verify the run's log",
-        "rollback": "continue from earlier weights",
-        "bootstrap": "run a public node that relays for hosts without an open port",
-        "demo": "train a small model with several local peers",
+        "simulate": "simulate federated training, and compare it with baselines",
+        "invite": "create invites for more peers",
+        "revoke": "remove a peer from a run, or invalidate an invite",
+        "stage": "change a run's length, learning rate schedule or dataset",
+        "stop": "end a run for all peers",
+        "resume": "continue training a run that has ended",
+        "excuse": "let a synchronous run continue without an offline peer",
+        "allow": "exempt a trusted peer's deltas from relative norm clipping",
+        "history": "plot loss curves, and verify the signed record of all updates",
+        "rollback": "revert a run to an earlier checkpoint",
+        "bootstrap": "start a public relay server for hosts without an open port",
+        "demo": "train a small model with several peers on this machine",
     },
     "Model builders": {
-        "train, library": "train an adapter locally; route questions among adapters",
-        "model": "merge, upcycle, slice and inspect models",
+        "train": "fine-tune a LoRA adapter on this machine only",
+        "library": "collect LoRA adapters, and route each prompt to the best match",
+        "model": "merge or truncate models, convert them to MoE, or inspect routing",
     },
 }
 

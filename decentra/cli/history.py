@@ -1,4 +1,8 @@
-"""`decentra history`: verifies a run's log, and shows its losses and contributors."""
+"""`decentra history`: shows a run's loss curves and each peer's contribution.
+
+The command downloads and verifies the run log, a signed, append-only record of all updates and
+membership changes.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ def history(
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Verify the run's log, plot each peer's losses, and show round and token counts."""
+    """Plot each peer's losses, show token counts, and verify the signed record of all updates."""
     configure_logging()
     from decentra.monitoring.history_report import describe_history, summarise_history
     from decentra.runs.reading.sources import fetch_history

@@ -1,4 +1,9 @@
-"""Describes a run's model and the resources that it needs, for `init`, `show` and `host`."""
+"""Describes a run's model and the resources that it needs, for `init`, `show` and `host`.
+
+All figures are estimates computed from the manifest, which is the run's immutable configuration. In
+a synchronous run, every round waits for all peers, and `num_slices` is the number of rounds. In a
+mixture-of-experts run, a peer's share is the subset of the experts that it trains.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,7 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
     """Returns a description of the training task and the trainable parameter counts.
 
     Args:
-        manifest: The run's manifest.
+        manifest: The run's configuration.
         base: The display name of the pretrained model. Defaults to `base_model_name`.
     """
     sizes = manifest.model.size
@@ -57,7 +62,7 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
     text += f", {format_count(num_own)} parameters"
     if manifest.placement.has_fixed_shares:
         peers = pluralise(manifest.placement.num_shares or 1, "peer")
-        text += f", and keeps them; the run expects {peers}"
+        text += f", with a fixed assignment; the run expects {peers}"
     return text
 
 
@@ -94,12 +99,12 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
 
 
 def describe_plan(manifest: Manifest) -> str:
-    """Returns the forecast for an asynchronous pretraining run as text, or "" for other runs."""
+    """Returns the estimated length of an asynchronous pretraining run, or "" for other runs."""
     run = forecast_run(manifest)
     if run is None:
         return ""
     peers = pluralise(expected_peers(manifest), "peer")
-    passes = "" if run.num_passes is None else f", or {run.num_passes:,.2f} passes over the dataset"
+    passes = "" if run.num_passes is None else f", or {run.num_passes:,.2f} epochs"
     return (
         f"with {peers} on gaming GPUs, about {run.num_rounds:,} rounds of {run.round_s:,.1f} s "
         f"and {run.round_steps:,.0f} steps: {format_count(run.num_tokens)} tokens{passes}, "
@@ -110,7 +115,7 @@ def describe_plan(manifest: Manifest) -> str:
 def planned_figures(manifest: Manifest) -> dict[str, float | None]:
     """Returns the figures of `describe_plan` for `--json`.
 
-    For runs without a forecast, the result contains only the configured number of rounds.
+    For runs without an estimate, the result contains only the configured number of rounds.
     """
     run = forecast_run(manifest)
     if run is None:
@@ -278,7 +283,7 @@ def _describe_rounds(manifest: Manifest) -> str:
     if manifest.is_sync:
         text = (
             f"each covers 1/{stop.num_slices} of every peer's steps and waits for the slowest "
-            "peer; the run waits for an absent peer until 'decentra excuse' skips it"
+            "peer; the run waits for an offline peer until 'decentra excuse' skips it"
         )
         if stop.patience_s is not None:
             text += f", or for {format_duration(stop.patience_s)} if most peers are present"

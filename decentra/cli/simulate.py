@@ -1,4 +1,8 @@
-"""`decentra simulate`: simulates a run locally, and prints what each peer would gain from it."""
+"""`decentra simulate`: simulates a federated run on one machine, and compares it with baselines.
+
+Each compared training setup is called an arm. "together" is federated training, "pooled" is
+centralised training on all peers' data, and "alone" is local-only training on each peer's data.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +82,11 @@ def simulate(
         int, typer.Option(min=1, help="number of repetitions, each with a different row order")
     ] = 1,
     arms: Annotated[
-        str, typer.Option(help="comma-separated training setups to compare")
+        str,
+        typer.Option(
+            help="comma-separated setups to compare: together (federated), pooled (centralised) "
+            "and alone (local-only)"
+        ),
     ] = "together,pooled,alone",
     answers_file: AnswersOpt = None,
     chrf: ChrfOpt = False,
@@ -91,7 +99,7 @@ def simulate(
     sft: SftOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Simulate a run on this machine, and compare it with training alone or on pooled data.
+    """Simulate a run on this machine, and compare it with local-only and centralised training.
 
     If it is interrupted, run the same command again to train the remaining setups.
 

@@ -40,8 +40,8 @@ def train(
     model: Annotated[
         str,
         typer.Option(
-            help="a pretrained model, or a LoRA adapter to continue: "
-            "a folder, or a name on the Hugging Face Hub"
+            help="a pretrained model, or a LoRA adapter to continue training, "
+            "as a local path or Hub ID"
         ),
     ],
     data: Annotated[list[str], typer.Option(help="training data, as for 'join'; repeatable")],
@@ -57,14 +57,14 @@ def train(
         bool,
         typer.Option(
             "--embed",
-            help="also save embeddings of your questions, which 'decentra library' uses for "
-            "routing. The embeddings can reveal the questions",
+            help="also save embeddings of your prompts, which 'decentra library' uses for "
+            "routing. The embeddings can reveal the prompts",
         ),
     ] = False,
     encoder: EncoderOpt = None,
     epochs: Annotated[
         int | None,
-        typer.Option(min=1, help="number of passes over your data; default: 3"),
+        typer.Option(min=1, help="number of epochs; default: 3"),
     ] = None,
     memorise: Annotated[
         bool,
@@ -139,4 +139,4 @@ def train(
         print_json({"ok": True, "dir": str(target), "result": report})
         return
     print(describe_result(report))
-    print(f"next: {shell_command('decentra', 'generate', target, 'a question')}")
+    print(f"next: {shell_command('decentra', 'generate', target, 'a prompt')}")

@@ -1,4 +1,9 @@
-"""Shows a run's public dataset to a joining user, and asks for consent before reading a URL."""
+"""Shows a run's public dataset to a joining user, and asks for consent before reading a URL.
+
+A run can train on a public dataset instead of the peers' own data. The organiser can switch
+datasets by starting a new stage, which is a phase of the run with its own budget, learning rate and
+dataset. Datasets on the Hugging Face Hub need no consent.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +28,9 @@ def agree_on_dataset(
     """Prints the run's dataset, and asks for the user's consent if it is read from a URL.
 
     Args:
-        manifest: The run's manifest.
+        manifest: The run's immutable configuration.
         config: The peer's settings.
-        plans: The encoded plans of the run's later stages, which may change the dataset.
+        plans: The serialised settings of each stage after the first.
 
     Returns:
         The peer's settings, with `dataset` set to the URL if the user has just consented.

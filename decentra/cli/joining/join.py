@@ -1,7 +1,8 @@
 """`decentra join`: defines the options and prints the final summary.
 
-Training is implemented in `trainer_process`. `decentra.Swarm` runs this command with `--attach` to
-start only the sidecar, the process that handles a trainer's network traffic.
+Training is implemented in `trainer_process`. On several GPUs, a peer runs one training process
+(rank) per GPU. Its network traffic is handled by a separate process, the sidecar. For custom
+training loops, `decentra.Swarm` runs this command with `--attach` to start only the sidecar.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ MaxStepsOpt = Annotated[
     typer.Option(
         min=1,
         help="leave after this many steps. In a sync run, the peer first finishes its steps for "
-        "the current round; before round 1, this is a trial that sends no delta",
+        "the current round; before round 1, this is a dry run that sends no delta",
     ),
 ]
 UpOpt = Annotated[str | None, typer.Option(help="upload bandwidth limit, such as 5mbit")]

@@ -1,5 +1,8 @@
 """Runs `decentra join` as several ranks on this machine, using torchrun's elastic agent.
 
+A rank is one training process, and all ranks together act as one peer. A device plan specifies
+how the model is placed in memory, including its precision and parallelism strategy.
+
 This launcher differs from the `torchrun` command in four ways:
 
 - After Ctrl-C, it waits without a timeout for the ranks to leave the run.
@@ -65,7 +68,7 @@ def restart_join(invite: str, options: Sequence[str], variables: Mapping[str, st
 def restart_on_one_device(device: str) -> None:
     """Restarts this command with only the best GPU visible, if several are visible.
 
-    A `Trainer` would otherwise use all of them. `device` is the value of `--device`.
+    The transformers `Trainer` would otherwise use all GPUs. `device` is the value of `--device`.
     """
     from decentra.devices.plan import PlanRequest, choose_accelerators
     from decentra.devices.survey import read_machine
@@ -82,7 +85,8 @@ def restart_with_fallback(
 ) -> NoReturn:
     """Restarts this process with a device plan that needs less memory.
 
-    A rank does not restart itself. It records the plan for its launcher and raises an error.
+    In a multi-rank job, the launcher performs the restart. The rank only records the new plan for
+    the launcher and raises an error.
 
     Args:
         error: The out-of-memory error, whose `fallback` identifies the next plan.
@@ -137,7 +141,7 @@ class _SignalForwarder:
 
 
 def _run_ranks(folder: str, num_ranks: int, options: Sequence[str]) -> dict[int, int]:
-    """Runs the ranks once, and returns the exit code of each rank that failed first.
+    """Runs the ranks once, and returns the exit codes of the failed ranks, keyed by rank.
 
     A negative code means that the rank was killed by a signal.
     """
@@ -194,7 +198,7 @@ def _supervise(num_ranks: int, max_restarts: int, options: Sequence[str]) -> int
 
 
 def _describe_failure(failures: Mapping[int, int]) -> str:
-    """Describes one failure, preferring a killed rank to the ranks that failed as a result."""
+    """Describes one failure. A rank killed by a signal is preferred, as the likely root cause."""
     rank = min(failures, key=failures.__getitem__)
     code = failures[rank]
     if code < 0:

@@ -1,7 +1,8 @@
 """Runs a peer's networking process, and defines the options that `join` and `store` share.
 
 This process is either a sidecar, which handles a trainer's network traffic, or a storage peer,
-which stores and serves weights without training.
+which keeps a copy of the weights for other peers to download. A sidecar communicates with its
+trainer through inherited file descriptors for a socket and shared memory.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from decentra.protocol.auth.invite import Invite
     from decentra.runtime.event_loop import StopRequest
 
-FIRST_CONTACT_S = 300.0
+FIRST_CONTACT_S = 300.0  # how long to retry the first connection to the host, by default
 
 ConfigOpt = Annotated[
     Path | None, typer.Option("--config", help="a TOML file with this peer's settings; see peers/")
@@ -61,7 +62,7 @@ class PeerOptions:
     log_json: bool
 
     def for_sidecar(self) -> SidecarOptions:
-        """Returns the options that a `Swarm` needs to restart this sidecar."""
+        """Returns the options that the trainer needs to restart this sidecar."""
         from decentra.config.peer import SidecarOptions
 
         common = self.config.model_dump(include=set(SidecarOptions.model_fields))
@@ -86,7 +87,7 @@ def peer_config(path: Path | None, overrides: dict[str, Any]) -> PeerConfig:
 
 
 def identify_peer(invite: str, options: PeerOptions) -> tuple[Invite, PeerOptions]:
-    """Returns the parsed invite, and `options` with the invite's peer name. See `identify`."""
+    """Returns the parsed invite, and `options` updated with the peer name from the invite."""
     from decentra.runs.identity import identify
 
     parsed_invite, config = identify(invite, options.config)
@@ -103,7 +104,7 @@ def run_forked_sidecar(invite: Invite, options: PeerOptions, descriptors: Sequen
 
 
 def run_attached_sidecar(invite: str, options: PeerOptions, descriptors: Sequence[int]) -> None:
-    """Runs the sidecar that a `decentra.Swarm` has started."""
+    """Runs the sidecar of a custom training loop, which is started by `decentra.Swarm`."""
     from decentra.ipc.sidecar import forward_errors
 
     with forward_errors(descriptors[0]):

@@ -1,4 +1,9 @@
-"""The privacy notices of `show` and `join`. docs/privacy.md has the details."""
+"""The privacy notices that `decentra show` and `decentra join` print.
+
+The notices tell a user what others can learn about their training examples (rows). A reducer is a
+machine that receives the peers' deltas and aggregates them into an update. See docs/privacy.md for
+details.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""`decentra show`: describes a run, so that a user can decide whether to join it."""
+"""`decentra show`: describes a run, so that a user can decide whether to join it.
+
+The description is based on the manifest, which is the run's immutable configuration. For runs with
+custom training loops, it also lists the model's tensors by role: shared tensors are synchronised
+between peers, frozen tensors are not trained, and personal tensors are trained but stay on each
+peer.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +107,7 @@ def _read_run(source: str) -> tuple[Invite, Manifest, float]:
 
 
 async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
-    """Returns the run's manifest, and the seconds by which the service's clock is ahead."""
+    """Returns the run's manifest, and the host's clock minus the local clock in seconds."""
     from decentra.runs.reading.reader import open_reader
 
     async with open_reader(invite, needs_weights=False) as reader:
@@ -110,7 +116,7 @@ async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
 
 
 def _read_tensors(source: str, invite: Invite, manifest: Manifest) -> dict[str, list[str]]:
-    """Returns the names of the model's tensors, grouped by role."""
+    """Returns the names of the model's tensors, grouped into shared, frozen and personal."""
     from decentra.ids import BUFFER_MODULES
     from decentra.runs.run_dir import RunDir
     from decentra.runtime.event_loop import run_once

@@ -1,4 +1,7 @@
-"""`decentra show --data`: prints the user's rows as a run would train on them."""
+"""`decentra show --data`: previews how a run would preprocess the user's training data.
+
+The examples (rows) are tokenised locally with the run's tokenizer and chat template.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +32,13 @@ def show_rows(
     trust_tokenizer: bool,
     as_json: bool,
 ) -> None:
-    """Prints the first usable row with its trained tokens marked, followed by row counts.
+    """Prints the first usable row with the tokens in the loss marked, followed by row counts.
 
     Args:
         invite: The invite, a file containing it, or the run directory. With a run directory, the
             host does not need to be running.
         data: The data locations, as for `decentra join`.
-        columns: The mapping from roles to the columns of the data.
+        columns: Maps roles such as prompt and answer to column names.
         sft: The peer's overrides of `SFTConfig` arguments.
         trust_tokenizer: Whether to use the run's tokenizer and chat template even if they differ
             from those on the Hub.

@@ -43,8 +43,8 @@ def store(
 ) -> None:
     """Keep a second copy of all weights, without training.
 
-    With a trusted invite and an open port, a storage peer also merges deltas into updates. A new
-    host can take over the run from this peer's state directory.
+    With a trusted invite and an open port, a storage peer also aggregates deltas into updates. If
+    the host fails, a new host can continue the run from this peer's state directory.
     """
     from decentra.runs.identity import identify
 

@@ -4,6 +4,9 @@ A trainer does not use gRPC or p2p itself. Before training begins, it forks a si
 handles the network. With several devices, there is one training process (rank) per device. Rank 0
 owns the sidecar, the terminal output and the state directory. `join` launches the ranks itself,
 unless it was started by torchrun.
+
+The manifest is the run's immutable configuration. In a mixture-of-experts run, a peer's share is
+the subset of the experts that it trains.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ class JoinResult:
     """The results of a peer that has left the run.
 
     Attributes:
-        outcome: The outcome of the peer's training in the run.
+        outcome: The peer's step count, losses and reason for leaving.
         saved: The summary of the saved model, as printed by `decentra pull --json`. None if no
             model was saved.
     """
@@ -58,7 +61,7 @@ class JoinResult:
 
     @property
     def summary(self) -> Mapping[str, Any]:
-        """The round, coverage and result of the saved model, or of the run if none was saved."""
+        """The summary of the saved model, or the run's last known status if none was saved."""
         return self.saved or self.outcome.swarm.result
 
     @property
@@ -92,7 +95,8 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
         from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
         from decentra.runs.cache import cached_manifest
 
-    # Fork outside any `activity.announce` block, because such a block runs a thread.
+    # `activity.announce` runs a background thread, and forking with threads is unsafe. The fork
+    # must therefore stay outside these blocks.
     sidecar = fork_sidecar(
         invite,
         config.name or DEFAULT_NAME,
@@ -147,7 +151,7 @@ def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
         job.disconnect()
 
 
-# Before training.
+# Setup before training.
 
 
 def _check_options(manifest: Manifest, config: PeerConfig) -> None:
@@ -182,7 +186,7 @@ def _options_of_this_command(invite: str, config: PeerConfig) -> list[str]:
     if "join" not in words:
         return []
     options = [word for word in words[words.index("join") + 1 :] if word != invite]
-    if config.dataset is not None:  # the user may have agreed to it just now
+    if config.dataset is not None:  # avoids asking for consent again after the restart
         options += ["--dataset", config.dataset]
     return options
 
@@ -196,15 +200,15 @@ def _restart_on_chosen_devices(
 ) -> None:
     """Restarts `join` with suitable devices and number of experts, if either needs to change.
 
-    A restart is needed because a `Trainer` uses all visible devices, and because the sidecar
-    requests the number of experts given in its options.
+    Neither can change in a running process. The transformers `Trainer` uses all devices that were
+    visible at startup, and the sidecar has already been started with the old `--num-experts`.
     """
     from decentra.devices.plan import PlanRequest
     from decentra.devices.survey import choose_ranks
     from decentra.ipc.sidecar import ABORT_TIMEOUT_S
     from decentra.runs.peer_state import expected_share_size
 
-    own_length = config.sft.get("max_length")  # validated later by the training recipe
+    own_length = config.sft.get("max_length")  # validated later by the training script
     request = PlanRequest(
         device=config.device,
         bits=config.bits,
@@ -271,7 +275,7 @@ def _warn_of_ignored_launch_options(config: PeerConfig) -> None:
         activity.print_line(f"--max-restarts is ignored: {reason}")
 
 
-# After training.
+# Saving the model after training.
 
 
 def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions) -> JoinResult:
@@ -307,5 +311,5 @@ def _save_model(invite: Invite, root: Path, options: PeerOptions) -> dict[str, A
             f"{pull_command}"
         )
         return None
-    activity.print_line(f"the model is saved: {describe_model(summary)}")
+    activity.print_line(describe_model(summary))
     return summary

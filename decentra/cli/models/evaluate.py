@@ -96,7 +96,7 @@ def evaluate(
         write_answers(answers_file, map(asdict, result.examples))
     chrf_scores = result.chrf() if chrf else {}
     if (chrf or answers_file) and not result.examples:
-        print_note("no row has both a question and an answer, so no answers were generated")
+        print_note("no row has both a prompt and an answer, so no answers were generated")
     stride = max(1, len(result.examples) // max(1, examples))
     result = replace(result, examples=result.examples[::stride][:examples])
     if as_json:
@@ -142,7 +142,7 @@ def _print_examples(result: Comparison) -> None:
     if not result.examples:
         return
     table = Table(box=box.HORIZONTALS, show_lines=True, pad_edge=False)
-    titles = ["question", "expected", "model"] + ([] if result.base is None else ["base"])
+    titles = ["prompt", "expected", "model"] + ([] if result.base is None else ["base"])
     for title in titles:
         table.add_column(title, overflow="fold")
     for example in result.examples:
@@ -164,7 +164,7 @@ def _print_scores(result: Comparison) -> None:
     print(f"rows: {num_rows}; the loss is in nats per token, and +- is one standard error")
     if result.num_routed is not None:
         counts = ", ".join(f"{count} to {name}" for name, count in result.num_routed.items())
-        print(f"routed: {counts}")
+        print(f"rows routed to each adapter: {counts}")
 
 
 def _format(estimate: Estimate | None, *, scale: int, digits: int) -> str:

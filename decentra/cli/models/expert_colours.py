@@ -26,7 +26,7 @@ def colour_by_expert(spans: Sequence[tuple[int, str]]) -> Text:
     """Returns the text with each span coloured by its expert, followed by a legend.
 
     Args:
-        spans: (expert index, text) pairs, one per run of tokens routed to the same expert.
+        spans: (expert index, text) pairs, each covering consecutive tokens with the same expert.
     """
     text = Text()
     for expert, span in spans:

@@ -28,7 +28,9 @@ def generate(
     ] = None,
     adapter: Annotated[
         str | None,
-        typer.Option(help="library adapter to use, or 'base'; default: selected by the router"),
+        typer.Option(
+            help="for an adapter library: the adapter to use, or 'base'; default: automatic"
+        ),
     ] = None,
     kind: Annotated[
         Literal["chat", "completion", "text"] | None,

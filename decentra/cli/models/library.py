@@ -1,4 +1,9 @@
-"""The `decentra library` subcommands, which manage a set of adapters and route between them."""
+"""The `decentra library` subcommands, which manage a set of adapters and route between them.
+
+A library is a folder of LoRA adapters for one base model. Each adapter is stored with sentence
+embeddings of sample prompts. At inference time, a router compares the prompt with these embeddings
+and selects an adapter, or the base model if none matches.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +20,15 @@ from decentra.errors import ConfigError, without_escapes
 from decentra.runtime import activity
 from decentra.runtime.units import format_table
 
-MAX_NAMED_RECEIVERS = 3
-MAX_TAKEN_FRACTION = 0.25
-EMBEDDINGS_WARNING = "the embeddings can reveal your questions to anyone who receives them"
+MAX_NAMED_RECEIVERS = 3  # maximum number of adapters in the "misrouted to" column
+MAX_TAKEN_FRACTION = 0.25  # warn if more of an adapter's prompts are routed to other adapters
+EMBEDDINGS_WARNING = "the embeddings can reveal your prompts to anyone who receives them"
 
 LibraryArg = Annotated[Path, typer.Argument(help="the library's folder", metavar="LIBRARY")]
 EncoderOpt = Annotated[
     str | None,
     typer.Option(
-        help="sentence encoder, as a folder or Hub name; must be the same for all adapters; "
+        help="sentence encoder, as a local path or Hub ID; must be the same for all adapters; "
         "default: a multilingual encoder with 107M parameters"
     ),
 ]
@@ -36,14 +41,14 @@ def add(
     adapters: Annotated[
         list[str],
         typer.Argument(
-            help="a folder, run or Hub name; use NAME=ADAPTER to set the adapter's name",
+            help="a local path, run or Hub ID; use NAME=ADAPTER to set the adapter's name",
             metavar="ADAPTER...",
         ),
     ],
     data: Annotated[
         list[str] | None,
         typer.Option(
-            help="example questions for adapters without embeddings; once per adapter, in order"
+            help="sample prompts for adapters without embeddings; once per adapter, in order"
         ),
     ] = None,
     columns: ColumnsOpt = None,
@@ -93,11 +98,11 @@ def route(
     library: LibraryArg,
     messages: Annotated[
         list[str],
-        typer.Argument(help="a question, or the user's messages in a chat", metavar="MESSAGE..."),
+        typer.Argument(help="a prompt, or the user's messages in a chat", metavar="MESSAGE..."),
     ],
     as_json: JsonOpt = False,
 ) -> None:
-    """Print the name of the adapter that a question is routed to, or 'base' for the base model.
+    """Print the name of the adapter that a prompt is routed to, or 'base' for the base model.
 
     Example: decentra library route helpers "What causes gout?"
     """
@@ -130,21 +135,21 @@ def forget(
     if as_json:
         print_json(report)
     else:
-        print(f"deleted {name}; the library has {', '.join(report['adapters']) or 'no adapter'}")
+        print(f"Deleted {name}. Remaining adapters: {', '.join(report['adapters']) or 'none'}")
 
 
 @library_app.command()
 @activity.announce("embedding")
 def embed(
     adapter: Annotated[Path, typer.Argument(help="your adapter's folder")],
-    data: Annotated[list[str], typer.Option(help="training data or example questions; repeatable")],
+    data: Annotated[list[str], typer.Option(help="training data or sample prompts; repeatable")],
     columns: ColumnsOpt = None,
     encoder: EncoderOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Save question embeddings in an adapter folder, so you do not have to share the raw data.
+    """Save prompt embeddings in an adapter folder, so you do not have to share the raw data.
 
-    Existing embeddings are overwritten. Note that embeddings can reveal the original questions.
+    Existing embeddings are overwritten. Note that embeddings can reveal the original prompts.
 
     Example: decentra library embed anna --data anna.jsonl
     """
@@ -165,7 +170,7 @@ def embed(
     if as_json:
         print_json({"ok": True, "file": str(path)})
     else:
-        print(f"wrote {path}")
+        print(f"Saved the embeddings to {path}")
 
 
 def _print_library(report: Mapping[str, Any], *, as_json: bool) -> None:
@@ -183,10 +188,10 @@ def _print_library(report: Mapping[str, Any], *, as_json: bool) -> None:
         rows.append([owner, licence, f"{fractions.get(owner, 0):.0%}", ", ".join(receivers) or "-"])
         takers = [name for name in others if name != BASE_NAME]
         if sum(fractions[name] for name in takers) > MAX_TAKEN_FRACTION:
-            warnings.append(f"Many questions for {owner} are misrouted, mostly to {takers[0]}.")
-    print(without_escapes(f"base model {report['base']}\nencoder {report['encoder']}"))
+            warnings.append(f"Many prompts for {owner} are misrouted, mostly to {takers[0]}.")
+    print(without_escapes(f"base model: {report['base']}\nencoder: {report['encoder']}"))
     print(format_table(rows))
-    print("Accuracy is a leave-one-out estimate. The examples for base are general questions.")
+    print("Accuracy is a leave-one-out estimate. The 'base' row uses general-purpose prompts.")
     if warnings:
         print(*warnings, sep="\n")
-        print("If adapters cover the same topic, train together in a run or use --adapter.")
+        print("If topics overlap, train one adapter in a federated run, or use generate --adapter.")

@@ -15,6 +15,8 @@ from decentra.errors import ConfigError, without_escapes
 from decentra.runtime import activity
 from decentra.runtime.units import format_figure, format_table
 
+# Each source model's held-out data is evaluated on the base model, on that source model ("own"),
+# and on the merged model.
 COMPARED_MODELS = ("base", "own", "merged")
 
 
@@ -25,7 +27,7 @@ def merge_models(
     models: Annotated[
         list[str],
         typer.Argument(
-            help="adapters or full models, as folders, runs or Hub names", metavar="MODEL..."
+            help="adapters or full models, as local paths, runs or Hub IDs", metavar="MODEL..."
         ),
     ],
     method: Annotated[
@@ -41,7 +43,9 @@ def merge_models(
     ] = None,
     eval_data: Annotated[
         list[str] | None,
-        typer.Option(help="held-out data for the report or a soup; pass once, or once per model"),
+        typer.Option(
+            help="validation data for evaluation and for soup; pass once, or once per model"
+        ),
     ] = None,
     columns: ColumnsOpt = None,
     base: Annotated[
@@ -111,13 +115,17 @@ def _parse_weights(text: str | None) -> tuple[float, ...] | None:
 
 
 def _print_report(report: Mapping[str, Any]) -> None:
-    form = "an adapter" if report["is_adapter"] else "a whole model"
-    print(f"{report['dir']} is {form}: {report['method']} of {', '.join(report['ingredients'])}")
+    form = "adapter" if report["is_adapter"] else "model"
+    print(
+        f"Saved the merged {form} to {report['dir']}\n"
+        f"method: {report['method']}\nsource models: {', '.join(report['ingredients'])}"
+    )
     if report["base"]:
-        print(without_escapes(f"base model {report['base']}"))
+        print(without_escapes(f"base model: {report['base']}"))
     if not report["owners"]:
         print("The merge was not evaluated. Pass --eval-data to compare it with each source model.")
         return
+    # "gain kept" is the fraction of a source model's improvement that remains after merging.
     rows = [["held-out loss", *COMPARED_MODELS, "gain kept"]]
     has_matches = any(owner["own"].get("exact_match") for owner in report["owners"])
     for owner in report["owners"]:

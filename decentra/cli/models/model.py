@@ -1,4 +1,8 @@
-"""The `decentra model` subcommands for upcycling, slicing and inspecting expert routing."""
+"""The `decentra model` subcommands `upcycle`, `slice` and `route`.
+
+`upcycle` converts a dense model to a mixture of experts (MoE), `slice` truncates a model to its
+first layers, and `route` shows which expert each token is routed to.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,11 @@ def upcycle(
     experts: Annotated[int, typer.Option(min=2, help="number of experts in the result")] = 8,
     top_k: Annotated[
         int | None,
-        typer.Option(min=1, help="experts per token; default: 2 if dense, else preserves outputs"),
+        typer.Option(
+            min=1,
+            help="experts per token; default: 2 for a dense model; for an MoE model, scaled with "
+            "the number of experts",
+        ),
     ] = None,
     others: Annotated[
         list[str] | None,

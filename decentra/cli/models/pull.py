@@ -1,4 +1,7 @@
-"""`decentra pull`: downloads a run's model. The hidden `fetch-model` gets its base model."""
+"""`decentra pull`: downloads a run's trained model.
+
+This module also defines the internal `fetch-model` command, which downloads a run's base model.
+"""
 
 from __future__ import annotations
 
@@ -35,18 +38,20 @@ def pull(
     source: Annotated[
         str,
         typer.Argument(
-            help="the invite or a file that holds it; without a host, the run's folder "
+            help="the invite or a file containing it; if the host is offline, the run directory "
             "or a peer's state directory",
             metavar="INVITE",
         ),
     ],
     target: Annotated[
         Path,
-        typer.Argument(help="a new or empty folder, or that of an earlier pull", metavar="DIR"),
+        typer.Argument(
+            help="a new or empty folder, or a previous download to replace", metavar="DIR"
+        ),
     ],
     merge: Annotated[
         bool,
-        typer.Option("--merge", help="merge the adapter into its base model, to serve it"),
+        typer.Option("--merge", help="merge the adapter into its base model, for inference"),
     ] = False,
     without: Annotated[
         list[str] | None,
@@ -59,7 +64,7 @@ def pull(
         str | None,
         typer.Option(
             "--round",
-            help="instead of the run's result: 'last', or an earlier round that the host keeps",
+            help="download this round instead: 'last', or a round with a checkpoint on the host",
             metavar="ROUND",
         ),
     ] = None,
@@ -68,9 +73,9 @@ def pull(
 ) -> None:
     """Download and verify the model, as a folder that transformers or PEFT can load.
 
-    A finished sync run gives its best round, by the peers' held-out losses. Other runs give their
-    newest weights. A pretraining run whose learning rate has not decayed yet gives the mean of
-    its last rounds.
+    For a finished sync run, this downloads the round with the best validation loss. Otherwise it
+    downloads the latest weights. In pretraining, the weights of the last few rounds are averaged
+    if the learning rate has not decayed yet.
     """
     round_number = _parse_round(round_text)
     configure_plain_logging(verbose)
@@ -101,24 +106,24 @@ def pull(
     print(describe_model(result))
     if result["personal"]:
         print(
-            f"each peer has to bring its own {', '.join(result['personal'])}; "
-            "load the pulled tensors beside them with load_state_dict(..., strict=False)"
+            f"Not included, because each peer keeps its own: {', '.join(result['personal'])}. "
+            "Load the downloaded weights with load_state_dict(..., strict=False)"
         )
     if without:
         print(Removal(**result["without"]).describe())
     if result.get("base") == "":
         print(
-            "the run does not know where the adapter's base model is; "
-            "load the adapter onto your copy with PeftModel.from_pretrained(BASE_MODEL, FOLDER)"
+            "The run does not record where the adapter's base model is. "
+            "Load the adapter onto your copy with PeftModel.from_pretrained(BASE_MODEL, FOLDER)"
         )
     for way, commands in result.get("serving", {}).items():
-        print(f"\nserve it {way}:", *commands, sep="\n    ")
+        print(f"\nServe the model {way}:", *commands, sep="\n    ")
     for line in result_lines(result, organiser_folder(source)):
         print(line)
 
 
 def _write_modelfile(folder: Path) -> None:
-    from decentra.inference.serving import write_modelfile  # it loads more than other pulls need
+    from decentra.inference.serving import write_modelfile  # has slow imports
 
     write_modelfile(folder)
 
@@ -128,9 +133,9 @@ def fetch_model(
     invite_source: InviteArg,
     with_weights: Annotated[bool, typer.Option("--weights")] = False,
 ) -> None:
-    """Fetch the model that a run fine-tunes, and print its folder.
+    """Download a run's base model, and print its folder.
 
-    `decentra.train.fetch_run` calls this, so that a trainer's process needs no network code.
+    `decentra.train.fetch_run` runs this in a subprocess, to keep network code out of the trainer.
     """
     configure_plain_logging()
     from decentra.runs.reading import fetch
@@ -138,7 +143,9 @@ def fetch_model(
 
     die_with_parent()
     invite = parse_invite_argument(invite_source)
-    retry_for_s = math.inf if with_weights else 0.0  # the host has given the small files before
+    # Weights are requested after the config and tokenizer. The host was reachable then, so an
+    # outage is probably temporary and is retried indefinitely.
+    retry_for_s = math.inf if with_weights else 0.0
     print(run_once(lambda: fetch.fetch_model(invite, retry_for_s, with_weights=with_weights)))
 
 
@@ -148,33 +155,40 @@ def _parse_round(text: str | None) -> int | Literal["last"] | None:
     if text == "last":
         return "last"
     if not text.isdecimal() or len(text) > MAX_ROUND_DIGITS:
-        raise ConfigError(f"--round: expected the number of a round, or 'last'; got {text!r:.40}")
+        raise ConfigError(f"--round: expected a round number or 'last', got {text!r:.40}")
     return int(text)
 
 
 def _parse_source(text: str) -> Invite | Path:
     path = os.path.expanduser(text.strip())
-    # Unlike `Path.is_dir`, this does not raise for an invite, which is too long for a name.
+    # `text` may be an invite. Invites are too long for a file name, so `Path.is_dir` would raise.
     if os.path.isdir(path):
         return Path(path)
     return parse_invite_argument(text)
 
 
 def describe_model(result: Mapping[str, Any]) -> str:
-    """Says which weights a pull has written, and where."""
+    """Returns a line with the saved model's folder, parameter count and number of rounds."""
     from decentra.runtime.units import format_count
 
     target = result["dir"]
     num_rounds = result["num_rounds"]
     rounds = "1 round" if num_rounds == 1 else f"{num_rounds} rounds"
-    text = f"{format_count(result['num_parameters'])} parameters in {target}, after {rounds}"
+    text = (
+        f"Saved the model to {target}: {format_count(result['num_parameters'])} parameters "
+        f"after {rounds}"
+    )
     if result["num_averaged"] > 1:
-        text += f", the mean over the last {result['num_averaged']}"
+        text += f", averaged over the last {result['num_averaged']} rounds"
     return text
 
 
 def result_lines(summary: Mapping[str, Any], run_dir: Path | None = None) -> list[str]:
-    """Returns the last lines of `pull` and `join`: a sync run's result, and what it lacks."""
+    """Returns the final lines that `pull` and `join` print.
+
+    For a synchronous run, these show the validation results or the fraction of each peer's
+    training that was merged (its coverage), followed by any warnings.
+    """
     from decentra.runs.coverage import describe_coverage, with_folder
     from decentra.runs.result import describe_result
 

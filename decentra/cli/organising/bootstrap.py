@@ -16,7 +16,7 @@ from decentra.runtime import streams
 from decentra.runtime.transport.relay_limits import UNLIMITED, RelayLimits
 
 _DEFAULTS = RelayLimits()
-MAX_LIMIT = 100_000  # in minutes or gigabytes; p2pd's integers can hold this value
+MAX_LIMIT = 100_000  # in minutes or gigabytes; avoids integer overflow in the libp2p daemon
 
 
 @app.command()

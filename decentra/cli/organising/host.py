@@ -1,4 +1,8 @@
-"""`decentra host`: serves a run, and prints the invites."""
+"""`decentra host`: starts a run's host process, and prints the invites.
+
+The host is implemented in `decentra.host`. This module parses its options and prints its addresses.
+In the options, "the service" is the coordinator, a gRPC server that all peers contact.
+"""
 
 from __future__ import annotations
 
@@ -99,9 +103,10 @@ def host(
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
 ) -> None:
-    """Serve a run, and print invites for the other peers.
+    """Start the run's coordinator, and print invites for the peers.
 
-    One process runs the bootstrap node, the averaging service, a storage peer and a web page.
+    One process runs the coordinator (the averaging service), a bootstrap node for peer discovery,
+    a storage peer that keeps the weights, and a status web page.
     """
     from decentra.config import RunKind
     from decentra.gossip.p2p.address import parse_node_address
@@ -221,7 +226,7 @@ def _explain_page_port(page_url: str, listen_host: str) -> list[str]:
 
 
 def _reminder(addresses: HostAddresses, *, has_custom_loops: bool) -> str:
-    """Returns the text that stays on the screen: the invites and the URL of the web page."""
+    """Returns the text that is pinned to the screen: the invites and the URL of the web page."""
     paragraphs = []
     for name, invite in addresses.invites.items():
         command = how_to_join(invite.encode(), has_custom_loops=has_custom_loops)

@@ -1,4 +1,8 @@
-"""`decentra init`: creates a run, and prints the resources that it will need."""
+"""`decentra init`: creates a run, and prints the resources that it will need.
+
+The command writes a run directory with the editable settings (run.toml), the organiser's private
+signing key (run.key), the run's immutable configuration (manifest.json) and the initial weights.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ OPTION_GROUPS = {
     "Usual options": "--model --peers --mode --epochs --rounds --upload",
     "Fine-tuning": "--memorise --bits --full --lora-rank --lora-targets --chat-template --sft",
     "Pretraining from scratch": "--config --tokenizer --lr-decay --lr-floor",
-    "The host, for the forecast": "--host-upload --host-cores",
+    "Host hardware, for resource estimates": "--host-upload --host-cores",
     "Mixtures of experts": "--num-experts --placement --shared",
     "A public dataset": "--dataset --dataset-config --dataset-split --columns",
 }
@@ -46,8 +50,8 @@ LoraTargetsOpt = Annotated[
 DatasetOpt = Annotated[
     list[str] | None,
     typer.Option(
-        help="a public dataset in Parquet, of which peers read disjoint shards: a name on "
-        "the Hugging Face Hub, or the http(s) URL of a folder or a file; repeatable for files"
+        help="a public Parquet dataset, as a Hub ID or the http(s) URL of a folder or file; "
+        "repeatable for files. Each peer reads different shards"
     ),
 ]
 DatasetConfigOpt = Annotated[
@@ -69,28 +73,28 @@ def init(
     model: Annotated[
         str | None,
         typer.Option(
-            help="a pretrained model to fine-tune, or a LoRA adapter to continue: a folder, "
-            "or a name on the Hugging Face Hub. Without one, the run trains from scratch"
+            help="a pretrained model to fine-tune, or a LoRA adapter to continue training, as a "
+            "local path or Hub ID. Without one, the run trains from scratch"
         ),
     ] = None,
     mode: Annotated[
         Literal["sync", "async"] | None,
         typer.Option(
             help="sync: each round waits for every peer, so the model is trained on all their "
-            "data. async: rounds continue without absent peers. Default: sync for fine-tuning on "
+            "data. async: rounds continue without offline peers. Default: sync for fine-tuning on "
             "the peers' own data, otherwise async"
         ),
     ] = None,
     epochs: Annotated[
         float | None,
-        typer.Option(help="sync only: number of passes of each peer over its data; default: 3"),
+        typer.Option(help="sync only: number of epochs over each peer's data; default: 3"),
     ] = None,
     memorise: Annotated[
         bool,
         typer.Option(
             "--memorise",
             help="memorise the data, such as facts or an FAQ: no rows are held out, "
-            "the result is the last round's model, and the default is 10 epochs",
+            "the last round's weights are kept, and the default is 10 epochs",
         ),
     ] = False,
     bits: Annotated[
@@ -296,7 +300,7 @@ def parse_dataset(
     *,
     needs_text: bool,
 ) -> DatasetSpec | None:
-    """Resolves `--dataset` and its options with `list_dataset`. Returns None if it is not given."""
+    """Looks up the files of `--dataset`. Returns None if the option is not given."""
     if not names:
         if config or split:
             raise ConfigError("--dataset-config and --dataset-split need --dataset")

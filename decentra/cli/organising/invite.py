@@ -1,4 +1,9 @@
-"""`decentra invite`: creates more invites to a run, or closes an invite to new peers."""
+"""`decentra invite`: creates more invites to a run, or closes an invite to new peers.
+
+An invite contains the host's addresses and an access token. The token is signed with the
+organiser's private key (run.key) and specifies the holder's permissions. A trainer trains the
+model, a storage peer keeps a copy of the weights, and an observer has read-only access.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ TrustedOpt = Annotated[
     bool,
     typer.Option(
         "--trusted",
-        help="in an async run, let these peers act as reducers: they see other peers' deltas "
+        help="in an async run, let these peers aggregate deltas: they see other peers' deltas "
         "and can write arbitrary updates",
     ),
 ]

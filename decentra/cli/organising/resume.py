@@ -10,12 +10,13 @@ from decentra.cli.output import print_answer
 def resume(run_dir: RunDirArg, service: ServiceOpt = None, as_json: JsonOpt = False) -> None:
     """Continue a run that has ended, from its last weights.
 
-    A run that was stopped early trains for the rest of its budget, except that an async run with
-    custom training loops starts its budget from zero. A finished run gets the same budget again if
-    it is a sync run or uses custom training loops. For other finished runs, use
-    'decentra stage --extend'.
+    A run that was stopped early trains for the rest of its budget (its epochs, rounds or tokens).
+    An async run with custom training loops instead restarts its budget from zero.
 
-    The host keeps the weights from the end of the run, and does not need to be running for this
+    A run that completed its budget trains for the same amount again, if it is a sync run or uses
+    custom training loops. To continue any other completed run, use 'decentra stage --extend'.
+
+    A checkpoint from the end of the run is kept. The host does not need to be running for this
     command. Peers rejoin with the same invite.
     """
     from decentra.host.orders import open_organiser

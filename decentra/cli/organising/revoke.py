@@ -1,4 +1,4 @@
-"""`decentra revoke`: revokes the access of a peer or an invite to a run."""
+"""`decentra revoke`: removes a peer from a run, or invalidates an invite."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def revoke(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Revoke a peer's admission, or an invite with all peers and observers that used it."""
+    """Revoke a peer's access. Revoking an invite also removes everyone who joined with it."""
     from decentra.host.orders import Organiser
     from decentra.runs.run_dir import RunDir
     from decentra.runtime.event_loop import run_once

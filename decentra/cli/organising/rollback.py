@@ -1,4 +1,4 @@
-"""`decentra rollback`: continues a run from earlier weights."""
+"""`decentra rollback`: reverts a run to an earlier checkpoint."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ def rollback(
         str | None,
         typer.Option(
             "--before",
-            help="roll back to the latest stored weights from before this peer's first delta; "
-            "NAME or id:ID",
+            help="roll back to the last checkpoint before this peer's first delta; NAME or id:ID",
             metavar="PEER",
         ),
     ] = None,

@@ -1,4 +1,8 @@
-"""`decentra excuse` and `decentra allow`: skip an absent peer, or exempt a peer from clipping."""
+"""`decentra excuse` and `decentra allow`, which change how a run treats individual peers.
+
+In a synchronous run, every round waits for all peers, and `excuse` skips a peer that is offline.
+Unusually large deltas are clipped to protect the model, and `allow` exempts a trusted peer.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,14 @@ def excuse(
     names: Annotated[
         list[str] | None,
         typer.Argument(
-            help="peers to skip; default: all absent peers that the run is waiting for",
+            help="peers to skip; default: all offline peers that the run is waiting for",
             metavar="[NAME]...",
         ),
     ] = None,
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Let a sync run continue without absent peers until they reconnect.
+    """Let a sync run continue without offline peers until they reconnect.
 
     The model is not trained on their data for the skipped rounds. 'decentra status' reports this.
     """
@@ -42,10 +46,11 @@ def allow(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Exempt a peer that you trust from relative clipping.
+    """Exempt a peer that you trust from relative norm clipping.
 
-    Use this for a peer with a much faster machine, far more data or different topics. Its deltas
-    are no longer compared with those of other peers, so it could also damage the model.
+    Normally, a delta is clipped if it is an outlier compared with the other peers' deltas. Use this
+    command for a peer with a much faster machine, far more data or different topics. An exempt
+    peer can damage the model.
     """
     from decentra.host.orders import Organiser
     from decentra.runs.run_dir import RunDir

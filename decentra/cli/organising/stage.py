@@ -1,4 +1,7 @@
-"""`decentra stage`: changes the budget, the learning rate or the dataset of an async run."""
+"""`decentra stage`: changes the length, learning rate or dataset of an asynchronous run.
+
+A stage is a phase of a run with its own budget (in tokens or rounds), learning rate and dataset.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ def stage(
         typer.Option(
             "--cooldown",
             help="decay the learning rate over --tokens or --rounds, and then end the run; "
-            "it takes at least 10 rounds",
+            "the decay lasts at least 10 rounds",
         ),
     ] = False,
     is_extension: Annotated[
@@ -65,10 +68,11 @@ def stage(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Start a new stage of an async run: cool down, extend, or change the learning rate or dataset.
+    """Change the length, learning rate schedule or dataset of an async run.
 
-    Connected peers switch to the new stage without a restart, and no round is discarded. The host
-    keeps a checkpoint from the end of each stage, and does not need to be running for this command.
+    Each change starts a new training phase, called a stage. Connected peers switch to it without a
+    restart, and no round is discarded. A checkpoint is kept at the end of each stage. The host does
+    not need to be running for this command.
     """
     from decentra.config.stages import check_has_stages
     from decentra.host.orders import open_organiser

@@ -24,7 +24,7 @@ def stop(
 
     A sync run ends at its last completed round, and waits for the peers' final validation losses.
     An async run waits for the peers' final deltas. Run 'stop' again to end the run without waiting.
-    If the run is waiting for the host to fetch the latest weights, 'stop' ends it without them.
+    If the host is still missing the latest weights, 'stop' ends the run without those weights.
     """
     from decentra.host.orders import Organiser
     from decentra.runs.run_dir import RunDir

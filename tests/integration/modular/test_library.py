@@ -139,7 +139,7 @@ def test_the_examples_of_a_long_text_come_from_all_over_it(inputs: Path, tmp_pat
 def test_the_report_shows_who_takes_questions(inputs: Path, tmp_path: Path) -> None:
     add(inputs, tmp_path / "library", inputs / "anna", f"thief={inputs / 'anna'}")
     shown = decentra("library", "show", tmp_path / "library").out
-    assert "Many questions for anna are misrouted, mostly to thief" in shown
+    assert "Many prompts for anna are misrouted, mostly to thief" in shown
 
 
 def test_a_wrong_adapter_is_refused_and_changes_nothing(
