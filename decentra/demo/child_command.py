@@ -38,7 +38,7 @@ class ChildCommand:
         return None if self._process is None else self._process.returncode
 
     async def start(self, *, prints_secrets: bool = False) -> None:
-        """Starts the command. With `prints_secrets`, stdout is piped to `read_json`, not logged."""
+        """Starts the command. If `prints_secrets` is set, stdout is piped instead of logged."""
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
         command = [sys.executable, "-m", "decentra.cli.main", *self._arguments]
         with self._stdout_file.open("ab") as stdout, self._stderr_file.open("ab") as stderr:

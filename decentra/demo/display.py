@@ -1,4 +1,8 @@
-"""Displays demo progress on stderr, as a live table in a terminal or as plain lines otherwise."""
+"""Displays demo progress on stderr, as a live table in a terminal or as plain lines otherwise.
+
+`decentra demo` trains a small mixture-of-experts model with several local peers, each on a
+different text domain. To demonstrate fault tolerance, it kills one peer and later restarts it.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ class DemoProgress:
     """The current state of a demo, for display.
 
     Attributes:
-        status: The run's status report.
+        status: The run's current round count, losses and peers.
         num_rounds: Minimum number of rounds that the demo runs.
         domain_of: The text domain that each peer trains on, keyed by peer name.
         victim: Name of the peer that the demo kills.
@@ -62,7 +66,7 @@ class DemoProgress:
     def describe_round(self) -> str:
         """Formats the number of completed rounds together with the planned number."""
         num_done = self.status["num_rounds"]
-        if num_done > self.num_rounds:  # The killed peer or an expert needs extra rounds.
+        if num_done > self.num_rounds:  # The demo can run longer than planned.
             return f"round {num_done} ({self.num_rounds} planned)"
         return f"round {num_done} of {self.num_rounds}"
 

@@ -1,7 +1,8 @@
 """Benchmarks a training step of an MoE model, for `decentra doctor --train`.
 
 The benchmark compares decentra's MoE layers with the transformers implementation and with a plain
-matrix multiplication. It also times each strategy for grouping the expert matmuls.
+matrix multiplication. It also times each strategy ("way") for batching the expert matmuls: `Loop`,
+`Tiles` and `Grouped`.
 
 Shape suffixes: B is the batch size and T is the sequence length.
 """
@@ -34,7 +35,8 @@ NUM_STEPS = 3  # The fastest step is reported.
 GPU_TYPES = ("cuda", "xpu", "mps")
 GPU_WIDTH = 768  # At this width, the two models use about 1 GB.
 CPU_WIDTH = 64
-BATCH_ROWS = (2, 8)  # On a GPU, these batch sizes fall on either side of `best_grouping`'s cutoff.
+# On a GPU, the automatic choice of strategy can differ between these two batch sizes.
+BATCH_ROWS = (2, 8)
 PRODUCT_WIDTHS = 5  # Side length of the reference matmul, as a multiple of the hidden size.
 
 

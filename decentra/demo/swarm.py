@@ -39,14 +39,16 @@ DEMO_SETTINGS = (
     'name="demo"',
     "rounds.up=1gbit",  # Bandwidth is not a constraint on loopback.
     "codec.name=int2",
-    "placement.experts_per_peer=4",  # All eight would fit, but the demo shows expert partitioning.
+    "placement.experts_per_peer=4",  # Half of the eight experts, to demonstrate partitioning.
     "rounds.inner_steps=10",  # Peers share the CPU cores, so frequent rounds slow down training.
 )
-EXCERPT_BYTES = 36_000  # Per additional domain, which together form a quarter of a peer's text.
+# Each peer trains on one full text domain, plus an excerpt of this size from each other domain.
+# The excerpts make up a quarter of its data.
+EXCERPT_BYTES = 36_000
 # The following values are fractions of the total number of rounds.
 KILL_AT_FRACTION = 0.35
 DOWNTIME_FRACTION = 0.12
-MIN_EXPERT_FRACTION = 0.6  # The demo continues until every expert is trained for this many rounds.
+MIN_EXPERT_FRACTION = 0.6  # Every expert must be trained in at least this fraction of the rounds.
 # Shorter demos have no fixed round limit, because the killed peer may need extra rounds to rejoin.
 MIN_ROUNDS_FOR_FIXED_END = 24
 
@@ -72,7 +74,7 @@ class DemoResult:
     experts_of: dict[str, list[int]]  # by peer name
     domain_of: dict[str, str]  # by peer name
     num_rounds: int
-    min_expert_rounds: int
+    min_expert_rounds: int  # Number of rounds of the least-trained expert.
     loss_start: float
     loss_end: float
     initial_loss_per_domain: dict[str, float]
@@ -122,8 +124,8 @@ class _CrashScenario:
     def _have_all_joined(self, status: RunReport) -> bool:
         """Returns whether all peers have joined and are live.
 
-        The kill waits for this because a peer that joined later would be assigned the killed
-        peer's experts.
+        No peer is killed before then. Otherwise, a late joiner would be assigned the killed peer's
+        experts.
         """
         trainers = [peer for peer in status["peers"] if peer["role"] == "trainer"]
         return sum(trainer["is_live"] for trainer in trainers) == self._num_peers

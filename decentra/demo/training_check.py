@@ -62,7 +62,7 @@ SETTINGS = (
     "sft.warmup_steps=1",
     "sft.learning_rate=0.003",
     "rounds.up=1gbit",
-    "mode=sync",  # Both peers run the same number of steps, even if the device starts slowly.
+    "mode=sync",  # Each round waits for both peers, even if the tested device starts slowly.
     "stop.epochs=1",
 )
 TEXT_BYTES = 20_000
@@ -98,7 +98,7 @@ async def check_training(device: str) -> list[Finding]:
             finally:  # The peers cache the base model in the run's state directory.
                 shutil.rmtree(run_state_dir(manifest.run_id()), ignore_errors=True)
     if all(finding.level is not Level.FAIL for finding in findings):
-        with activity.step("timing a mixture"):
+        with activity.step("benchmarking an MoE model"):
             findings += _time_mixture(plan)
     return findings
 
@@ -119,7 +119,7 @@ def _time_mixture(plan: DevicePlan) -> list[Finding]:
     try:
         return time_mixture(own_device(plan), DTYPES[plan.precision])
     except RuntimeError as error:
-        detail = f"a mixture could not be timed: {error!s:.300}"
+        detail = f"the MoE benchmark failed: {error!s:.300}"
         return [Finding("experts", Level.WARN, detail, _FIX)]
 
 

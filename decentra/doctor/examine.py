@@ -1,4 +1,10 @@
-"""Selects the applicable `decentra doctor` checks and runs them in order."""
+"""Selects the applicable `decentra doctor` checks and runs them in order.
+
+The local checks cover disk space, key files, memory and accelerators. Given an invite, the network
+checks also contact the run's bootstrap nodes, which provide peer discovery, and its averaging
+service, which is the coordinator on the host. The service returns the run's configuration (the
+manifest), which is used to estimate whether the model fits on this machine.
+"""
 
 from __future__ import annotations
 

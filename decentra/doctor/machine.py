@@ -1,8 +1,9 @@
 """Checks this machine's disk space, memory, ports and key files.
 
 The checks are synchronous, do not open network connections, and report problems as findings
-instead of raising. This module does not import torch, hivemind or gRPC, so that a broken
-installation can also be reported as a finding.
+instead of raising. The state directory is where a peer stores its key and weights.
+
+This module does not import torch, hivemind or gRPC, so it also works in a broken installation.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from decentra.runtime.system import shell_command
 from decentra.runtime.units import GIB, format_gib
 
 MIN_DISK_BYTES = 1 * GIB
-RECOMMENDED_DISK_BYTES = 8 * GIB  # Equals the default disk quota for blobs.
+RECOMMENDED_DISK_BYTES = 8 * GIB  # A peer's default disk quota for weights and updates.
 MIN_MEMORY_BYTES = 1 * GIB
 RECOMMENDED_MEMORY_BYTES = 2 * GIB
 MAX_LISTED_RUNS = 4
@@ -49,7 +50,7 @@ def _check_capacity(
     return Finding(check, Level.OK, detail)
 
 
-# ---------------------------------------------------------------- disk
+# ---------------------------------------------------------------- Disk
 
 
 def check_disk(state_dir: Path) -> list[Finding]:
@@ -95,7 +96,7 @@ def _report_disk_usage(state_dir: Path) -> list[Finding]:
     return [Finding("state", Level.OK, detail)]
 
 
-# ---------------------------------------------------------------- memory
+# ---------------------------------------------------------------- Memory
 
 
 def check_memory() -> Finding:
@@ -110,7 +111,7 @@ def check_memory() -> Finding:
     )
 
 
-# ---------------------------------------------------------------- ports and keys
+# ---------------------------------------------------------------- Ports and keys
 
 
 def check_ports(ports: Sequence[int], host: str = "0.0.0.0") -> list[Finding]:

@@ -1,6 +1,13 @@
-"""Checks the p2p daemon, the bootstrap nodes and the averaging service, without joining the run.
+"""The network checks of `decentra doctor`, which test a run's endpoints without joining it.
 
 Every check reports problems as findings instead of raising, and every network call has a timeout.
+
+Terms:
+- p2p node: a local libp2p daemon, which connects this machine to other peers.
+- bootstrap node: a p2p node with a known address, used for peer discovery.
+- relay: a public node that forwards traffic to a host without an open port.
+- averaging service: the run's coordinator, a gRPC server on the host.
+- manifest: the run's immutable configuration.
 """
 
 from __future__ import annotations
@@ -100,7 +107,7 @@ def _explain_start_failure(error: DecentraError | OSError | ImportError) -> Find
         return Finding("p2p node", Level.WARN, detail, fix)
     fix = (
         f"pip install --force-reinstall --no-deps {_HIVEMIND}; "
-        "look for a full /tmp or a security module"
+        "check whether /tmp is full or a security module blocks the p2p daemon"
     )
     # Startup is purely local, so even an `Unreachable` error indicates a problem on this machine.
     return replace(failure("p2p node", error, fix), level=Level.FAIL)
@@ -145,7 +152,7 @@ async def check_nodes(invite: Invite, node: GossipNode | None) -> list[Finding]:
 
 
 def explain_silent_service(service: Finding, nodes: Sequence[Finding]) -> Finding:
-    """Returns the finding for an unreachable service, refining its fix if a relay responded."""
+    """Returns the finding for an unreachable service, with specific advice if its relay is up."""
     relays = [finding for finding in nodes if finding.check == "relay"]
     if any(relay.level is Level.OK for relay in relays):
         return replace(service, fix=_ASK_ABOUT_RELAYED_HOST)
@@ -153,10 +160,10 @@ def explain_silent_service(service: Finding, nodes: Sequence[Finding]) -> Findin
 
 
 def beside_working_service(findings: Sequence[Finding]) -> list[Finding]:
-    """Adjusts the findings of `check_nodes` for a run whose averaging service is reachable.
+    """Downgrades bootstrap and relay failures, given that the averaging service is reachable.
 
-    Findings for unreachable bootstrap addresses are removed, because the service port is enough
-    to join and a node may have several addresses. Unreachable relays are downgraded to warnings.
+    A peer can join through the service alone, so findings for unreachable bootstrap addresses are
+    removed. Unreachable relays become warnings.
     """
     others = [finding for finding in findings if finding.fix != _ASK_ABOUT_HOST]
     others = [_unreachable_as_warning(finding) for finding in others]
@@ -200,7 +207,7 @@ def _unreachable_node(detail: str) -> Finding:
     return Finding("bootstrap", Level.UNREACHABLE, detail, _ASK_ABOUT_HOST)
 
 
-# ---------------------------------------------------------------- averaging service
+# ---------------------------------------------------------------- Averaging service
 
 
 async def check_service(
@@ -224,7 +231,7 @@ async def check_service(
     trust = TrustChain(invite.run_id, invite.run_public)
     now_s = time.time() if wall_s is None else wall_s
     findings = [_check_token(invite, trust, now_s)]
-    # Use an offset rather than a fixed time, because connecting through a relay takes seconds.
+    # The substitute clock must keep advancing, because connecting through a relay takes seconds.
     shift_s = now_s - time.time()
     client = AveragingClient(
         invite.services,

@@ -1,4 +1,9 @@
-"""Checks whether a host on this machine is running and whether peers can reach it."""
+"""Checks whether a host on this machine is running and whether peers can reach it.
+
+`decentra doctor RUN_DIR` runs these checks. They connect to the averaging service, which is the
+host's gRPC coordinator, either directly or through a relay. A relay is a public node that forwards
+traffic to a host without an open port.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,8 @@ def explain_silence(host: OwnHost) -> Finding:
 async def check_reach(host: OwnHost, invite: Invite) -> Finding:
     """Checks whether a running host is reachable at the address in its invite.
 
-    A check from inside the host's own network is inconclusive, so the finding includes a caveat.
+    This connects from inside the host's network. Firewalls and routers may treat external
+    connections differently, so the finding includes a caveat.
     """
     if is_relayed(host.services[-1]):
         return await _check_relay(host.services[-1], invite)

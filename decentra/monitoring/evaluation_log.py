@@ -1,8 +1,11 @@
 """Records the losses that trainers report, using bounded space regardless of the run's length.
 
-These records are only for monitoring, and the run's signed log does not depend on them. In a
-synchronous run they are used only for the curves: the held-out losses in the result and in the
-status headline come from the signed log.
+Each trainer (a peer that trains) periodically sends its losses and step counts, called counters, to
+the host. The host samples them into one curve per peer, and downsamples long curves.
+
+These records are only for monitoring. They are separate from the run log, the signed record of all
+updates. In a synchronous run they are only plotted, and the validation losses that select the final
+model come from the run log.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ class EvaluationLog:
     """Keeps the trainers' evaluations in memory and in a file.
 
     Args:
-        coordinator: The source of the trainers' latest counters.
+        coordinator: The host's coordinator, which has each trainer's latest counters.
         folder: The folder that contains the evaluations file.
         events: Receives an event if writing the file fails.
         wall: Returns the Unix time.
@@ -50,7 +53,7 @@ class EvaluationLog:
         self._events = events
         self._wall = wall
         self._curves: dict[PeerId, list[PeerEvaluation]] = {}
-        self._branch = 0  # the run's rollback branch at the last sample
+        self._branch = 0  # the number of rollbacks when the counters were last sampled
         self._must_rewrite = False
         self._last_write_failed = False
 
@@ -93,7 +96,7 @@ class EvaluationLog:
             self._save(added)
 
     def _follow_rollbacks(self) -> None:
-        """Deletes the records of the weights that a rollback has discarded."""
+        """Deletes the evaluations of rounds that were rolled back."""
         state = self._coordinator.state
         if state.branch == self._branch:
             return
@@ -134,8 +137,8 @@ class EvaluationLog:
     def _with_base_loss(self, stats: TrainingStats) -> TrainingStats:
         """Fills in a missing base-model loss on general text with the median over the peers.
 
-        A peer that joined late may never have evaluated the base model. Other peers' values apply
-        because all peers evaluate the same general text.
+        To measure forgetting, all peers evaluate the same general-domain text. A peer that joined
+        late may not have evaluated the base model on it, but can use the other peers' values.
         """
         reported = [curve[-1].stats.initial_general_loss for curve in self._valid_curves()]
         known = [loss for loss in reported if loss is not None]
@@ -144,7 +147,7 @@ class EvaluationLog:
         return replace(stats, initial_general_loss=median(known))
 
     def _make_room(self, peer: PeerId, present: set[PeerId]) -> bool:
-        """Returns whether the peer can be recorded, evicting an absent peer's curve if needed."""
+        """Returns whether the peer can be recorded, evicting an offline peer's curve if needed."""
         if peer in self._curves or len(self._curves) < MAX_PEERS:
             return True
         absent = self._curves.keys() - present
@@ -181,8 +184,8 @@ class EvaluationLog:
 def _is_new(reported: PeerEvaluation, curve: Sequence[PeerEvaluation]) -> bool:
     """Returns whether a report should be recorded.
 
-    New evaluations and changes in `loss_rise` are always recorded. New training metrics are
-    recorded only if enough rounds have passed since the last record (see `TRAINING_GAP`).
+    New evaluations are always recorded, as is the start or end of a divergence (`loss_rise`). New
+    training metrics are recorded only if enough rounds have passed (see `TRAINING_GAP`).
     """
     losses = (reported.held_out_loss, reported.stats.general_loss)
     is_evaluated = losses != (None, None)
@@ -201,7 +204,7 @@ def _is_new(reported: PeerEvaluation, curve: Sequence[PeerEvaluation]) -> bool:
 
 
 def _thin(curve: Sequence[PeerEvaluation]) -> list[PeerEvaluation]:
-    """Downsamples a curve evenly to at most about half the limit, keeping both endpoints."""
+    """Downsamples a curve evenly to about `MAX_POINTS_PER_PEER / 2`, keeping both endpoints."""
     first, *middle, newest = curve
     min_gap = max(1.0, 2 * (newest.training_round - first.training_round) / MAX_POINTS_PER_PEER)
     kept = [first]

@@ -1,6 +1,7 @@
 """Summarises the peers' evaluations for `decentra status`, `decentra history` and the web page.
 
-No I/O.
+Each peer evaluates the shared model on its own held-out data and reports the loss. This module
+aggregates those reports, and performs no I/O.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ class EvaluationSummary:
     Attributes:
         held_out_loss: The model's loss on the peers' held-out data.
         initial_held_out_loss: The loss of the initial weights on the same data.
-        forgetting: See `TrainingStats.forgetting`.
+        forgetting: The increase in loss on general-domain text, relative to the base model.
         description: The figures as text, including whose data they cover. Empty if there are none.
-        divergence: See `warn_of_divergence`.
+        divergence: A warning if the losses stay far above their minimum, otherwise "".
     """
 
     held_out_loss: float | None
@@ -58,12 +59,13 @@ def summarise_evaluations(
     state: RunState,
     trainers: Iterable[str] = (),
 ) -> EvaluationSummary:
-    """Summarises the evaluations that `current_evaluations` selects.
+    """Summarises each peer's latest evaluation, ignoring stale ones.
 
     Args:
         evaluations: All recorded evaluations, in chronological order per peer.
-        state: The run's state.
-        trainers: The names of any other peers that have trained, with or without an evaluation.
+        state: The run's current state, used to identify stale evaluations.
+        trainers: The names of the peers that have trained. The description lists any that have no
+            held-out loss.
     """
     newest = newest_of_each(evaluations)
     current = current_evaluations(newest, state)

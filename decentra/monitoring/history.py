@@ -1,4 +1,14 @@
-"""Derives a run's history from its log. No I/O."""
+"""Computes token counts, round counts and rollbacks from a run's log.
+
+This module performs no I/O.
+
+Terms:
+- log: the run's signed, append-only record of updates and membership changes.
+- fragment: a group of parameters that is synchronised as a unit.
+- commit: a log entry that updates one or more fragments. Its senders are the contributing peers.
+- snapshot: a log entry with the run's full state, which summarises all earlier entries.
+- dense parameters: the parameters outside the experts and routers of a mixture of experts.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +23,7 @@ from decentra.ids import DENSE, Digest, FragmentId, PeerId, experts_of, module_o
 from decentra.protocol import log
 from decentra.protocol.names import Subject, SubjectKind
 
-# ---------------------------------------------------------------- commits
+# ---------------------------------------------------------------- Commits
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +34,7 @@ class CommitRecord:
         number: The commit's position among all commits, starting at 1.
         num_fragments: The number of fragments that the commit updated.
         num_tokens: The number of tokens that the dense parameters were trained on. If the commit
-            does not update them, the number of tokens that it credits to the run.
+            updates no dense parameters, its contribution to the run's total token count.
         num_bytes: The total size of the commit's updates.
         num_peers: The number of peers that contributed a delta.
     """
@@ -67,7 +77,7 @@ def tokens_per_peer(entries: Iterable[log.Entry]) -> dict[PeerId, int]:
 
 
 def tokens_per_expert(entries: Iterable[log.Entry], num_experts: int) -> list[int]:
-    """Returns the number of committed tokens that were routed to each expert."""
+    """Returns the number of tokens routed to each expert, summed over all commits."""
     totals = [0] * num_experts
     for commit in _commits(entries):
         # One expert can be split over several fragments. Count its tokens only once.
@@ -92,18 +102,18 @@ def _num_tokens(commit: log.Commit) -> int:
     return sum(update.num_credited_tokens for update in commit.updates)
 
 
-# ---------------------------------------------------------------- rounds and rollbacks
+# ---------------------------------------------------------------- Rounds and rollbacks
 
 
 @dataclass(frozen=True, slots=True)
 class RollbackRecord:
-    """A log entry that restored earlier weights. `log.num_rounds` defines how rounds are counted.
+    """A log entry that restored earlier weights. Fragments may be restored to different rounds.
 
     Attributes:
-        entry: The number of the entry.
+        entry: The entry's position in the log.
         num_rounds: The number of rounds completed before the rollback.
-        oldest: The earliest round from which a fragment's weights were restored.
-        newest: The latest round from which a fragment's weights were restored.
+        oldest: The earliest round that any fragment was restored to.
+        newest: The latest round that any fragment was restored to.
         reason: Why the run was rolled back.
     """
 
@@ -136,7 +146,7 @@ def _replay(entries: Iterable[log.NumberedEntry]) -> Iterator[_ReplayStep]:
     for logged in entries:
         changed = log.fragment_states_after(states, logged.number, logged.entry)
         if isinstance(logged.entry, log.Snapshot):
-            # A restored log may be missing the entries before its snapshot.
+            # After a recovery, the entries before a snapshot may be missing.
             changed = {state.fragment: state for state in logged.entry.fragment_states}
         states |= changed
         num_rounds = log.num_rounds(states.values())
@@ -150,7 +160,7 @@ def count_rounds(entries: Iterable[log.NumberedEntry]) -> int:
 
 
 def without_undone_rounds(entries: Iterable[log.NumberedEntry]) -> list[log.NumberedEntry]:
-    """Returns the entries without synchronous rounds that a rollback or a host restart undid."""
+    """Filters out the commits of synchronous rounds undone by a rollback or a host restart."""
     kept = []
     newest_valid = math.inf
     for logged in reversed(list(entries)):
@@ -202,12 +212,12 @@ def _keys_of(entries: Sequence[log.NumberedEntry], name_or_id: str) -> set[str]:
     subject = Subject.parse(name_or_id)
     if subject.kind is SubjectKind.NAME:
         return {peer for peer, name in names.items() if name == subject.value}
-    return {subject.find(names) or subject.value}  # a restored log may be missing the admission
+    return {subject.find(names) or subject.value}  # the peer's join entry may be missing
 
 
 def _round_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -> int | None:
     """Returns the last synchronous round before a peer's first delta, or None if it has none."""
-    has_slice: list[bool] = []  # for each closed round
+    has_slice: list[bool] = []  # for each completed round, whether the peer contributed
     for logged in entries:
         match logged.entry:
             case log.Snapshot() as snapshot:
@@ -266,7 +276,7 @@ def rollback_records(entries: Iterable[log.NumberedEntry]) -> list[RollbackRecor
 
 
 def _round_of(state: log.FragmentState, num_rounds: int) -> int:
-    # A fragment can be ahead of the run's round, which follows the slowest dense fragment.
+    # The run's round is the minimum over its dense fragments, so a fragment can be ahead of it.
     if module_of_fragment(state.fragment) == DENSE:
         return max(state.num_updates, num_rounds)
     return max(min(1, state.num_updates), num_rounds)

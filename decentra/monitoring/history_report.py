@@ -1,4 +1,8 @@
-"""Summarises a run's log and metrics, for `decentra history`."""
+"""Builds the text and JSON output of `decentra history`.
+
+The inputs are the peers' reported losses and the run log, which is the signed record of all
+updates. A commit is a log entry that updates weights.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ MAX_LISTED_ROLLBACKS = 5
 
 
 def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]:
-    """Returns the output of `decentra history --json`, and writes the metrics to any `csv_file`."""
+    """Returns the output of `decentra history --json`, and writes `csv_file` if it is given."""
     if csv_file is not None:
         csv_file.write_text(to_csv(history.evaluations))
     entries = [logged.entry for logged in without_undone_rounds(history.entries)]

@@ -1,4 +1,9 @@
-"""Converts the metrics reported by peers, with arbitrary names, to curves and CSV. No I/O."""
+"""Converts the peers' reported metrics to curves and CSV.
+
+Each record (`PeerEvaluation`) holds one peer's latest training and evaluation metrics. Peers can
+log metrics under any name. "Forgetting" is the increase in loss on general-domain text, relative to
+the base model. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -55,12 +60,12 @@ def peer_labels(records: Iterable[PeerEvaluation]) -> dict[PeerId, str]:
 
 
 def run_curves(evaluations: Sequence[PeerEvaluation]) -> RunCurves:
-    """Returns the curves that the page and `decentra history` draw."""
+    """Returns the curves that the web page and `decentra history` draw."""
     names = _recorded_names(evaluations)
     curves: dict[str, dict[str, list[tuple[float, float]]]] = {name: {} for name in names}
     for peer, label in peer_labels(evaluations).items():
         own = [evaluation for evaluation in evaluations if evaluation.peer == peer]
-        # Consecutive records repeat the last evaluation, so remove duplicate points.
+        # A record with only new training metrics repeats the previous evaluation. Deduplicate.
         for name, at_round, value in dict.fromkeys(_points(own)):
             if name in curves:
                 curves[name].setdefault(label, []).append((at_round, value))

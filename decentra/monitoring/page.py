@@ -50,7 +50,7 @@ from decentra.storage.files import Folder
 SECRETS_FILE = "page"
 PORT = 7412  # falls back to any free port if this one is in use
 REFRESH_INTERVAL_S = 2.0
-MAX_TIME_FRACTION = 0.01  # maximum fraction of the host's time spent building a cached response
+MAX_TIME_FRACTION = 0.01  # cap on the fraction of time spent rebuilding each cached response
 MAX_CURVES = 20
 MAX_POINTS_PER_CURVE = 300
 MAX_PEERS = 200
@@ -99,7 +99,7 @@ _Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 def host_status(service: Service, evaluations: EvaluationLog, run_dir: Path | None) -> RunReport:
-    """Returns the status of the run that this process hosts. See `build_status` for `run_dir`."""
+    """Returns the status of the hosted run. `run_dir` is used in suggested commands."""
     swarm, diagnostics = service.status()
     diagnostics = replace(diagnostics, evaluations=evaluations.newest())
     return build_status(RunStatus(service.coordinator.state, swarm, diagnostics), run_dir=run_dir)
@@ -116,17 +116,17 @@ async def serve_host_page(
     port: int | None = None,
     run_dir: Path | None = None,
 ) -> AsyncIterator[tuple[str, str]]:
-    """Serves the page of a hosted run. If it cannot listen, the run continues without a page.
+    """Serves the page of a hosted run. If no port is available, the run continues without it.
 
     Args:
-        service: The run's averaging service.
+        service: The run's coordinator, which provides the status.
         evaluations: The losses reported by the run's peers.
         folder: Stores the secrets, so that the URLs survive a restart.
         get_invite: Returns the invite for the organiser's page.
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URLs.
-        port: See `serve_page`.
-        run_dir: See `build_status`.
+        port: The port to listen on. 0 selects any free port, and None tries `PORT` first.
+        run_dir: The run directory, for use in the commands that the page suggests.
 
     Yields:
         The URL to share, and the organiser's loopback URL. Each is empty if it is unavailable.
@@ -187,7 +187,7 @@ async def serve_page(
         secret: The first segment of every path.
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URL.
-        organiser_secret: An alternative to `secret` with which the page also shows the invite.
+        organiser_secret: A second secret. URLs that use it also show the invite.
         get_invite: Returns the invite for the organiser's page.
         port: The port to listen on. 0 selects any free port, and None tries `PORT` first.
 

@@ -1,4 +1,4 @@
-"""Formats a run's progress and remaining time for display. No I/O."""
+"""Formats a run's progress and remaining time for display."""
 
 from __future__ import annotations
 

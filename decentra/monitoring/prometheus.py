@@ -32,7 +32,7 @@ RUN_METRICS = (
     PrometheusMetric(
         "forgetting",
         "decentra_forgetting",
-        "loss of the shared model on a general text, minus that of the base model",
+        "loss of the shared model on general text, minus the base model's loss",
     ),
     PrometheusMetric("num_live", "decentra_peers_connected", "peers that are connected now"),
     PrometheusMetric(

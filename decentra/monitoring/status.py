@@ -1,6 +1,17 @@
-"""Builds the status report that `decentra status --json` prints, including its warnings. No I/O.
+"""Builds the status report that `decentra status --json` prints, including its warnings.
 
-New keys may be added at any time. Removing or renaming a key requires a new `SCHEMA_VERSION`.
+New keys may be added at any time. Removing or renaming a key requires a new `SCHEMA_VERSION`. This
+module performs no I/O.
+
+Terms:
+- trainer: a peer that trains, as opposed to one that only stores weights.
+- log: the run's signed, append-only record. A commit is a log entry that updates weights.
+- fragment: a group of parameters that is synchronised as a unit.
+- reducer: the peer that aggregates the deltas of a fragment.
+- share: the subset of the experts that one peer owns.
+- coverage: in a synchronous run, the fraction of a peer's training that was merged into the model.
+- stage: a phase of a run with its own budget, learning rate and dataset.
+- manifest: the run's immutable configuration.
 """
 
 from __future__ import annotations
@@ -54,9 +65,9 @@ from decentra.storage.rescued import rescued_path
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer is participating if it has a delta in this many recent rounds
 MAX_NAMED_PEERS = 16  # maximum number of peers listed in one sentence
-MANY_LEFT_OUT_FRACTION = 0.1
-MIN_JUDGED_ROWS = 100
-OFTEN_CLIPPED_FRACTION = 0.5  # honest peers are clipped occasionally, but less often than this
+MANY_LEFT_OUT_FRACTION = 0.1  # warn if a peer skips this fraction of the dataset's rows
+MIN_JUDGED_ROWS = 100  # minimum denominator of that fraction, to avoid warnings on small samples
+OFTEN_CLIPPED_FRACTION = 0.5  # warn if this fraction of a peer's recent deltas was clipped
 
 
 class PeerReport(TypedDict):
@@ -83,22 +94,22 @@ class PeerReport(TypedDict):
     route: str | None  # "direct", "relayed" or "through host"; None for the host and absent peers
     num_reduced_fragments: int  # number of fragments for which the peer is the reducer
     clipped_share: float  # the fraction of the peer's recent deltas that were clipped
-    coverage: float | None  # see `CoverageReport`; None in an async run, and for non-trainers
+    coverage: float | None  # from 0 to 1; None in an async run, and for non-trainers
     num_rows: int | None  # number of training rows
     num_held_out_rows: int | None
     num_frozen_bits: int | None
-    time_spent: dict[str, float]  # see `TimeSpent.fractions`
-    left_out: dict[str, Any] | None  # the fields of `LeftOutRows`
-    metrics: dict[str, float]  # see `PeerEvaluation.metrics`
+    time_spent: dict[str, float]  # the fraction of time spent on each activity
+    left_out: dict[str, Any] | None  # statistics on skipped dataset rows (`LeftOutRows`)
+    metrics: dict[str, float]  # the latest training and evaluation metrics, by name
     held_out_round: int | None  # the round of the most recently evaluated weights
-    num_merged_tokens: int  # see `log.Member.num_tokens`
-    is_non_finite: bool  # see `Counters` for this field and the next two
+    num_merged_tokens: int  # tokens in the peer's merged deltas, including rolled-back rounds
+    is_non_finite: bool  # whether the peer has paused because of NaN or infinite values
     is_disk_full: bool
-    rescued_round: int | None
+    rescued_round: int | None  # the latest round that the host lost but this peer has backed up
 
 
 class FragmentReport(TypedDict):
-    """One fragment of a module."""
+    """The update count, weight hash and token count of one fragment."""
 
     fragment: FragmentId
     rounds: int
@@ -149,8 +160,8 @@ class RunReport(TypedDict):
     num_live: int
     num_participating: int
     num_commits: int  # log entries with updates; a round may take several
-    waits_for: str
-    awaited: list[str]  # in a sync run, the peers that have not delivered the current round
+    waits_for: str  # what the current round is waiting for, as text
+    awaited: list[str]  # in a sync run, the peers whose deltas for this round are missing
     progress: float | None  # the completed fraction of the budget; None without a budget
     time_left_s: float | None
     peers: list[PeerReport]
@@ -163,14 +174,14 @@ class RunReport(TypedDict):
     tokens_per_expert: list[int]
     num_idle_experts: int | None  # summed over layers, median over trainers; None if unknown
     num_rounds: int
-    num_passes: float | None  # passes over the run's public dataset; None without a dataset
-    min_expert_rounds: int  # the minimum number of rounds over all experts
+    num_passes: float | None  # epochs over the run's public dataset; None without a dataset
+    min_expert_rounds: int  # the number of rounds of the least-trained expert
     loss: float | None  # the median training loss of the connected trainers
     held_out_loss: float | None  # the shared model's loss, as the median over the peers
     initial_held_out_loss: float | None  # the loss of the initial weights
-    forgetting: float | None  # the median over the peers
-    loss_unit: str  # see `evaluations.loss_unit`
-    count_unit: str  # the unit of `num_tokens`; see `evaluations.count_unit`
+    forgetting: float | None  # the median increase in general-text loss over the base model
+    loss_unit: str  # "nats per token", or "" for custom training loops
+    count_unit: str  # the unit of `num_tokens`: "tokens" or "inputs"
     evaluation: str  # the losses above as text, including whose data they cover
     divergence: str  # a warning if the losses stay far above their minimum, otherwise ""
     result: ResultReport | None  # the final result of a sync run, once it has ended
@@ -179,20 +190,20 @@ class RunReport(TypedDict):
     sent_bytes: int
     received_bytes: int
     log_entries: int
-    headline: str  # see `headline`
-    clipping: str  # see `describe_clipping`
-    mixed_bits: str  # see `describe_mixed_bits`
-    left_out_warning: str  # see `warn_of_left_out_rows`
-    round_length: str  # see `describe_round_length`
-    few_rounds: str  # see `warn_of_few_rounds`
+    headline: str  # a summary of the run's state and latest losses
+    clipping: str  # a warning about peers whose deltas are often clipped
+    mixed_bits: str  # a warning if only some peers use 4-bit frozen weights
+    left_out_warning: str  # a warning if a peer skips many dataset rows
+    round_length: str  # a warning if the local steps per round are outside the tested range
+    few_rounds: str  # a warning if a pretraining run will have too few rounds
     stages: list[StageReport]  # oldest first; empty unless the run can have stages
-    kept_rounds: list[int]  # see `RunState.milestones`
-    coverage_warnings: list[str]  # warnings about peers' data that is or will be left untrained
-    term: list[int]  # [generation, start] of the host process; later processes compare greater
+    kept_rounds: list[int]  # the rounds with a permanent checkpoint on the host
+    coverage_warnings: list[str]  # warnings about peer data that the model is not trained on
+    term: list[int]  # as in Raft; [generation, start] increases with each failover or restart
     is_host_away: bool
-    view_of: str  # if the host is unreachable, the name of the peer whose log is reported
-    traffic: str  # see `describe_traffic`
-    is_stalled: bool  # see `Diagnostics`
+    view_of: str  # if the host is unreachable, the peer that provided this status
+    traffic: str  # a note if the host is the only reducer, or if peers use a relay
+    is_stalled: bool  # whether no round has completed recently and none is about to
     warnings: dict[str, str]  # the text of each active warning, by its kind in `WARNING_KINDS`
 
 
@@ -200,7 +211,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     """Returns the status report of a run.
 
     Args:
-        run: The run's status, as seen by the averaging service or by a peer.
+        run: The run's status, as reported by the host or by a peer.
         run_dir: The run directory, which replaces RUN_DIR in the commands that the report suggests.
     """
     state = run.state
@@ -310,13 +321,13 @@ def _stage_reports(state: RunState) -> list[StageReport]:
 
 
 def _contributions(run: RunStatus) -> dict[PeerId, int]:
-    """Returns the latest commit that each listed peer contributed to, omitting peers with none."""
+    """Maps each listed peer to its latest commit. Peers without a merged delta are omitted."""
     members = [run.state.members.get(peer.peer) for peer in run.swarm.peers]
     return {member.peer: member.contributed for member in members if member and member.contributed}
 
 
 def _shown_peers(run: RunStatus) -> list[PeerView]:
-    """Returns the peers to list, including participants that never joined or left long ago."""
+    """Returns the peers to list, including expected peers that never joined or left long ago."""
     peers = list(run.swarm.peers)
     recent = {peer.peer for peer in peers}
     for name in run.state.participants:
@@ -505,13 +516,13 @@ def _count_idle_experts(trainers: Sequence[PeerView]) -> int | None:
 
 
 def _with_names(reason: str, names: Mapping[PeerId, str]) -> str:
-    """Replaces the short peer ids in a message from the averaging service with peer names."""
+    """Replaces the short peer ids in a message from the host with peer names."""
     names_by_id = {short(peer): name for peer, name in names.items()}
     # One pass only, because a name may contain the id of another peer.
     return re.sub(r"[\w-]+", lambda word: names_by_id.get(word[0], word[0]), reason)
 
 
-# ---------------------------------------------------------------- human-readable descriptions
+# ---------------------------------------------------------------- Human-readable descriptions
 
 
 def headline(status: RunReport) -> str:
@@ -581,8 +592,9 @@ def _describe_state(status: RunReport) -> str:
 def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
     """Returns a warning that lists the peers whose deltas are often clipped, or "" if none are.
 
-    An attacker is indistinguishable from a fast machine, so `decentra allow` is suggested only for
-    peers with a trusted invite. In a synchronous run, the coverage warnings give that advice.
+    Large deltas may come from a fast machine or from an attacker. An exemption from clipping
+    (`decentra allow`) is therefore suggested only for peers with a trusted invite. In a synchronous
+    run, that suggestion is part of the coverage warnings instead.
     """
     often_clipped = [peer for peer in peers if peer["clipped_share"] >= OFTEN_CLIPPED_FRACTION]
     clipped = [peer for peer in often_clipped if peer["name"] not in state.allowed]
@@ -682,7 +694,7 @@ def describe_shares(status: RunReport) -> str:
     return " ".join(sentences)
 
 
-# ---------------------------------------------------------------- warnings
+# ---------------------------------------------------------------- Warnings
 
 
 def _names_of(status: RunReport, flag: Literal["is_non_finite", "is_disk_full"]) -> str:
@@ -748,7 +760,7 @@ def _warn_of_untrained_experts(status: RunReport) -> str:
 
 
 # All kinds of warning. Each function returns the warning's text, or "" if it does not apply.
-# `status`, the page, the host's log and the Prometheus gauge `decentra_warning` all read this list.
+# `decentra status`, the web page, the host's output and Prometheus all use this table.
 WARNING_KINDS: dict[str, Callable[[RunReport], str]] = {
     "lost_rounds": _warn_of_lost_rounds,
     "disk_full": _warn_of_full_disks,
