@@ -1,4 +1,8 @@
-"""Converts row values to the message and tool formats that chat templates expect."""
+"""Converts chat messages and tool definitions to the format that chat templates expect.
+
+`normalize` calls these functions for each row of a user's dataset. Messages may be in OpenAI,
+ShareGPT or Gemini format. A row that cannot be converted raises `UnusableRow` and is skipped.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ ChatMessage = dict[str, Any]
 
 
 class UnusableRow(Exception):
-    """A row cannot be used for training. The message is a short reason used to group such rows."""
+    """A row cannot be used for training. The error message gives a short reason."""
 
 
 def is_empty(value: Any) -> bool:

@@ -1,4 +1,10 @@
-"""Checks that a table's column roles are unambiguous, and suggests `--columns` if they are not."""
+"""Checks that the columns of a user's dataset can be interpreted unambiguously.
+
+Each column that is used for training has a role: prompt, answer, system, messages or text. In known
+formats, such as Alpaca, the column names determine the roles. For other datasets, this module
+guesses the roles and raises an error that suggests a `--columns` option. It avoids suggesting a
+column of bad answers, such as the rejected answers in preference data.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +28,7 @@ from decentra.data.normalize import (
 )
 from decentra.errors import DataError, UnclearColumns
 
-# These columns are metadata. Any other column next to `text` could be the target answer.
+# Names of metadata columns. A dataset with only `text` and metadata is treated as plain text.
 _METADATA = re.compile(
     r"|(.*[ _])?id|idx|index|__index_level_\d+__|unnamed: \d+|url|source|path|file_?name|"
     r"meta(data)?|date|timestamp|licen[cs]e",
@@ -50,7 +56,7 @@ def check_columns(
         source: The file or dataset name, used in error messages.
         cells: A sample value for each column, or None for columns without a known value.
         columns: The column roles that the user specified, if any.
-        needs_text: Whether the model has no chat template, in which case only `text=` is suggested.
+        needs_text: True if the model has no chat template. Only the `text` role is then suggested.
 
     Raises:
         DataError: If a column in `columns` is missing, if good and bad answers cannot be
@@ -90,7 +96,7 @@ def check_columns(
 
 
 def is_unrelated(cells: Mapping[str, Any], columns: ColumnMap) -> bool:
-    """Returns whether a table has a known format and `columns` is meant for a different table."""
+    """Returns whether to ignore `columns` because it does not apply to this known-format table."""
     is_present = [find_column(cells, name) is not None for name in columns.names]
     if all(is_present) or not _is_self_explanatory(cells):
         return False
@@ -99,11 +105,11 @@ def is_unrelated(cells: Mapping[str, Any], columns: ColumnMap) -> bool:
 
 
 def _is_self_explanatory(cells: Mapping[str, Any]) -> bool:
-    """Returns whether the columns match a known format without ignoring a possible answer."""
+    """Returns whether the columns match a known format, so that `--columns` is not needed."""
     names = list(cells)
     if pair := preferences.find_pair(names):
         has_prompt = _holds_chat(cells[pair.chosen]) or cells.keys() & PAIR_PROMPT_COLUMNS
-        # Any column other than the pair and its scores could be the prompt.
+        # Without a known prompt column, an extra column could be the prompt, which is ambiguous.
         others = _without_metadata(names)
         is_implicit = all(pair.chosen in name or pair.rejected in name for name in others)
         return bool(has_prompt) or is_implicit
@@ -146,7 +152,7 @@ def _content_columns(cells: Mapping[str, Any]) -> list[str]:
 
 
 def _guess_text(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Suggests a column for the `text` role: `text` if it exists, otherwise the longest value."""
+    """Suggests a column for the `text` role: `text` if it exists, or else the longest column."""
     names = [name for name in _content_columns(cells) if not preferences.is_bad_answer(name)]
     texts = [name for name in names if not isinstance(cells[name], list | dict)]
     if not texts:

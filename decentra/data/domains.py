@@ -1,7 +1,8 @@
-"""Four small text corpora ("embedded domains") for the demo and for checks.
+"""Four small text corpora for the demo and for self-tests, called embedded domains in the code.
 
-The text is read from Python and from decentra's installed dependencies, so no data is bundled or
-downloaded. The corpora are deterministic for given versions of Python, torch and sympy.
+The corpora are Python code, English prose, C++ headers and mathematical code. The text is read from
+the Python installation and from decentra's dependencies, so no data is bundled or downloaded. The
+corpora are deterministic for given versions of Python, torch and sympy.
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ from decentra.errors import DataError
 
 DOMAIN_BYTES = 400_000
 HELD_OUT_BYTES = 32_768
-# Only the start of each file is read, so that one large generated file cannot dominate a domain.
+# Only the start of each file is read, so that one large generated file cannot dominate a corpus.
 MAX_FILE_BYTES = 24_000
 
 
 @dataclass(frozen=True, slots=True)
 class DomainText:
-    """The text of one domain.
+    """The text of one corpus.
 
     Attributes:
-        name: The domain's name, such as "code".
+        name: The corpus name, such as "code".
         train: The text to train on.
-        held_out: The text that follows `train`, which is used only for evaluation.
+        held_out: The evaluation text, taken from the end of the corpus.
     """
 
     name: str

@@ -1,4 +1,8 @@
-"""Resolves the file paths and dataset names that the user specifies, without reading any rows."""
+"""Resolves the locations that the user passes to `--data`, without reading any rows.
+
+A location is a local path or the ID of a dataset on the Hugging Face Hub. It may end in `:SPLIT` to
+select a dataset split.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,11 @@ from pathlib import Path
 from decentra.data.report import RowReport, add_to_tally
 from decentra.errors import DataError
 
-# Operating systems and office programs create these files, whose names do not start with a dot.
+# Files that operating systems and editors leave in data folders. `walk` skips dotfiles separately.
 _SYSTEM_FILE = re.compile(
     r"""
     .*[:\uf03a](Zone\.Identifier|SmartScreen|mshield|encryptable|AFP_\w+|(com|sec)\.\w+\.?.*)
-        (:\$DATA)?                          # streams of NTFS, as WSL2 copies them
+        (:\$DATA)?                          # NTFS alternate data streams copied by WSL2
     | .*Zone\.Identifier
     | desktop\.ini | autorun\.inf | (eh)?thumbs(_vista)?\.db | Icon\r
     | __MACOSX | \$RECYCLE\.BIN | System\ Volume\ Information | lost\+found | @eaDir
@@ -52,7 +56,7 @@ def split_location(location: str | Path) -> tuple[Path, str | None]:
 
 
 def check_locations(locations: Sequence[str | Path]) -> None:
-    """Raises DataError if a location is neither an existing path nor a well-formed Hub name."""
+    """Raises DataError if a location is neither an existing path nor a well-formed Hub ID."""
     for location in locations:
         path, _ = split_location(location)
         could_be_on_hub = is_hub_name(str(location).partition(":")[0])

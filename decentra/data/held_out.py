@@ -1,7 +1,9 @@
-"""Serializes the held-out rows of a public dataset to a file that is distributed with the run.
+"""Serializes the held-out (validation) rows of a public dataset so that a run can distribute them.
 
-The rows are stored with the run because a peer that joins in a later stage may not have access to
-the first dataset. The file is parsed as untrusted input, because the organiser may be malicious.
+A run can have several stages, each with its own dataset. The held-out rows come from the first
+stage's dataset. A peer that joins in a later stage may not have access to that dataset, so the rows
+are stored with the run. Peers parse the file as untrusted input, because the organiser may be
+malicious.
 """
 
 from __future__ import annotations
@@ -68,8 +70,8 @@ class HeldOutFilter:
     """Excludes the held-out rows from another dataset by comparing row contents.
 
     Args:
-        held_out: The result of `decode_held_out`, which includes only the first piece of each
-            long document.
+        held_out: The held-out rows, as returned by `decode_held_out`. Long documents are
+            represented by their first chunk only.
     """
 
     def __init__(self, held_out: Sequence[DataRow]) -> None:

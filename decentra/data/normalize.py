@@ -1,4 +1,12 @@
-"""Converts raw rows to TRL's dataset formats. This module performs no I/O or tokenization."""
+"""Converts the rows of a user's dataset to the formats that TRL's `SFTTrainer` accepts.
+
+The supported inputs are chats, Alpaca instructions, prompt-completion rows, plain text and
+preference pairs. For a preference pair, only the chosen answer is kept. For other layouts, the user
+assigns a role, such as prompt or answer, to each column with `--columns`.
+
+A row is skipped if a feedback column, such as `thumbs_up`, rates its answer as bad. Such a binary
+rating is called a vote. This module performs no I/O or tokenization.
+"""
 
 from __future__ import annotations
 
@@ -158,7 +166,7 @@ def normalize_row(
         raw: The row as read from the file, which may have any type.
         origin: The file and line that the row was read from.
         columns: The column roles. By default, the roles are inferred from the known formats.
-        non_votes: The result of `find_non_votes`.
+        non_votes: The columns that must not be interpreted as votes. See `find_non_votes`.
     """
     try:
         unused = _filled_cells(raw, columns)
@@ -190,8 +198,8 @@ def normalize_row(
 def _filled_cells(raw: Any, columns: ColumnMap | None) -> dict[str, Any]:
     """Returns the non-empty cells of a raw row. Raises UnusableRow if the row is not a dict.
 
-    An empty list or object in an answer column is retained, because it is a valid answer that
-    means "nothing was found".
+    An empty list or object in an answer column is retained. In tasks such as entity extraction, it
+    is a valid answer.
     """
     if raw is None:
         raise UnusableRow("the line is not valid JSON, or in CSV has too few or too many cells")
@@ -221,7 +229,8 @@ def _check_feedback(
     answers = [turn for turn in values.get("messages", []) if turn["role"] == "assistant"]
     notes = preferences.check_feedback(unused, non_votes)
     for cells in objects + answers:
-        # Nested numbers are not treated as votes, because `find_non_votes` does not sample them.
+        # A nested 0 or 1 could be a score rather than a vote, and `find_non_votes` classifies only
+        # top-level columns. Nested numbers are therefore never treated as votes.
         numbers = [key for key, value in cells.items() if type(value) in (int, float)]
         notes += preferences.check_feedback(cells, numbers)
     return list(dict.fromkeys(notes))
@@ -247,7 +256,7 @@ def _describe_pair(chosen: str) -> str:
 
 
 def _take_known(raw: dict[str, Any], names: list[str]) -> tuple[dict[str, Any], list[str]]:
-    """Converts a row in a known format, given its column names, and returns its values and notes.
+    """Converts a row in a known format and returns its `DataRow.values` and `DataRow.notes`.
 
     Like all `_take*` functions, this function removes the columns that it uses from `raw`.
     """

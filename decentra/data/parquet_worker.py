@@ -1,11 +1,12 @@
 """The subprocess that downloads and decodes the Parquet files of a public dataset.
 
-A small Parquet file can decompress to an arbitrary size, so decoding is isolated from the trainer.
-`public.DatasetReader` starts this subprocess and kills it if it exceeds its memory or CPU time
-limit. The subprocess does not import torch.
+A small Parquet file can decompress to an arbitrary size and exhaust memory, so decoding runs
+outside the training process. `public.DatasetReader` starts this worker and kills it if it exceeds
+its memory or CPU time limit. The worker does not import torch.
 
-Each message is one line of JSON. The parent first sends a `WorkerSetup`, and the worker then
-responds to each `BlockRequest` with a `Block`.
+The two processes exchange JSON messages, one per line. The parent first sends a `WorkerSetup`. The
+worker then responds to each `BlockRequest` with a `Block`, which is a batch of consecutive rows.
+Long documents are split into chunks (`StoredPiece`) and may span several blocks.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ CACHE_BYTES = 256 << 20  # The capacity of the cache of decoded row groups.
 MAX_CACHED_GROUPS = 1024
 MAX_OPEN_FILES = 16
 MAX_ROW_CHARS = 4 << 20  # The maximum length of a chat that is serialized as JSON.
-PIECE_BYTES = 64 << 10  # Longer documents are split into pieces of at most this size.
+PIECE_BYTES = 64 << 10  # Longer documents are split into chunks of at most this size.
 BLOCK_CHARS = 512 << 10
 BLOCK_ROWS = 1024
 NOTICE_PREFIX = "the dataset: "  # Stderr lines with this prefix are shown to the user.
@@ -59,7 +60,7 @@ class WorkerSetup(BaseModel):
 
 
 class BlockRequest(BaseModel):
-    """A request for the next block of the rows `start` to `stop` (exclusive).
+    """A request for one block of rows from the beginning of `range(start, stop)`.
 
     The first `offset_bytes` bytes of the first row are skipped.
     """
@@ -70,12 +71,12 @@ class BlockRequest(BaseModel):
 
 
 class StoredPiece(BaseModel):
-    """A complete row, or one piece of a long document.
+    """A complete row, or one chunk of a long document.
 
     Attributes:
         content: The document text, or the JSON-encoded row if the dataset is not plain text.
         skip_reason: The reason why the row cannot be read, or None.
-        next_offset_bytes: The offset of the document's next piece, or 0 if this is the last piece.
+        next_offset_bytes: The offset of the document's next chunk, or 0 if this is the last chunk.
     """
 
     content: str = ""
@@ -84,7 +85,7 @@ class StoredPiece(BaseModel):
 
 
 class Block(BaseModel):
-    """The response to a `BlockRequest`, which contains at least one piece or an error message."""
+    """The response to a `BlockRequest`, which contains at least one chunk or an error message."""
 
     pieces: list[StoredPiece] = []
     error: str = ""
@@ -105,9 +106,9 @@ def check_text_type(file: str, column: Any) -> None:
 
 
 def _piece_of_document(cell: Any, offset_bytes: int) -> StoredPiece:
-    """Returns the piece of a document that starts at `offset_bytes`.
+    """Returns the chunk of a document that starts at `offset_bytes`.
 
-    The piece ends before a line break or a space if possible, and never splits a UTF-8 character.
+    The chunk ends before a line break or a space if possible, and never splits a UTF-8 character.
     """
     # Unwrap the value if the column is dictionary-encoded.
     cell = getattr(cell, "value", cell) if cell.is_valid else cell
@@ -171,7 +172,7 @@ class _BlockDecoder:
         return block
 
     def _pieces(self, request: BlockRequest) -> Iterator[StoredPiece]:
-        """Yields the requested pieces, stopping before a row that needs a second download."""
+        """Yields the requested chunks, stopping early rather than downloading another row group."""
         dataset = self._setup.dataset
         numbers = range(request.start, request.stop)[:BLOCK_ROWS]
         if dataset.is_shuffled:
@@ -220,7 +221,7 @@ class _BlockDecoder:
     def _decode_file(self, file: DatasetFile, first_row: int, row: int) -> Iterator[_RowGroup]:
         parquet = self._open(file)
         columns = list(self._setup.dataset.columns)
-        damage = f"{file.name} has a different number of rows than its footer states; it is damaged"
+        damage = f"{file.name} has a different number of rows than its footer states; it is corrupt"
         rows = range(first_row)
         for index in range(parquet.num_row_groups):
             rows = range(rows.stop, rows.stop + parquet.metadata.row_group(index).num_rows)
@@ -274,7 +275,7 @@ def _report_outage(reason: str) -> None:
 
 def _end_with_parent(parent: int) -> None:
     """Polls the parent process and terminates the worker once the parent has exited."""
-    # An idle worker exits when its pipes close, but a downloading worker does not read them.
+    # An idle worker exits on EOF from stdin, but a worker does not read stdin during a download.
     while os.getppid() == parent:
         time.sleep(PARENT_INTERVAL_S)
     os._exit(1)

@@ -125,7 +125,8 @@ def check_feedback(cells: Mapping[str, Any], non_votes: Collection[str]) -> list
 
     Args:
         cells: The row's cells other than the answer, keyed by column name.
-        non_votes: The columns that contain class labels or scores, where 0 is not a negative vote.
+        non_votes: The columns that contain class labels or scores. A 0 in these columns is not
+            treated as a negative vote.
 
     Returns:
         Notes for the user that describe how the feedback was used.
@@ -149,7 +150,7 @@ def check_feedback(cells: Mapping[str, Any], non_votes: Collection[str]) -> list
 
 
 def describe_ignored_feedback(name: str) -> list[str]:
-    """Returns a list with a warning that a feedback column without votes is ignored.
+    """Returns a list with one warning that the non-binary ratings in column `name` are ignored.
 
     The list is empty for names that are unlikely to hold scores, such as `label`.
     """

@@ -1,4 +1,13 @@
-"""Reads rows of a run's public dataset by row number, using a `parquet_worker` subprocess."""
+"""Reads rows of a run's public dataset by row number.
+
+A public dataset is a set of Parquet files that every peer can download, from the Hugging Face Hub
+or from a URL that the organiser chose. A peer downloads from such a URL only if its user consents
+with `--dataset`. The files are untrusted, so a subprocess (`parquet_worker`) decodes them under
+resource limits.
+
+The rows are divided into shards, which are assigned to peers. A run can have several stages
+(training phases), and each stage can use a different dataset.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +65,7 @@ def describe_url_risk(dataset: DatasetSpec) -> str:
 
 
 def sample_ranges(dataset: DatasetSpec) -> list[range]:
-    """Returns the row ranges to search for a usable row, namely the first rows of many shards.
+    """Returns the first rows of many shards, to check that the dataset has usable rows.
 
     A single shard is not enough, because unusable rows can be clustered in a sorted dataset.
     """
@@ -65,11 +74,11 @@ def sample_ranges(dataset: DatasetSpec) -> list[range]:
 
 
 def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
-    """Returns the URL or path of the folder from which this peer reads the dataset files.
+    """Returns the URL or path of the folder that this peer should read the dataset from.
 
     Args:
         dataset: The run's dataset.
-        own_choice: The value of `PeerConfig.dataset`. This setting is the only way to select a
+        own_choice: The user's `--dataset` option, or None. This option is the only way to select a
             local folder or to consent to a URL.
 
     Raises:
@@ -114,7 +123,7 @@ def locate_present(
 
     Args:
         datasets: The datasets of all stages so far, oldest first.
-        own_choice: The value of `PeerConfig.dataset`.
+        own_choice: The user's `--dataset` option, or None.
         chosen_for: The dataset that the run was using when the peer started.
 
     Raises:
@@ -159,7 +168,7 @@ class _WorkerProcess:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            start_new_session=True,  # The trainer handles Ctrl-C and may still need rows.
+            start_new_session=True,  # Shields the worker from Ctrl-C, which the parent handles.
         )
         self._max_cpu_s = 0.0
         self.close = weakref.finalize(self, _end_worker, self._process)
@@ -204,8 +213,8 @@ def _print_notices(stderr_fd: int) -> None:
 
 def _limit_memory(worker: psutil.Process, max_bytes: int) -> None:
     """Polls the worker's RSS and kills the worker if the RSS exceeds `max_bytes`."""
-    # This runs in the parent process, because pyarrow holds the worker's GIL and macOS does not
-    # enforce RLIMIT_AS.
+    # The parent enforces the limit because the worker cannot: a monitoring thread would be blocked
+    # while pyarrow holds the GIL, and macOS does not enforce RLIMIT_AS.
     with suppress(psutil.NoSuchProcess):
         while worker.is_running() and worker.memory_info().rss <= max_bytes:
             time.sleep(WATCH_INTERVAL_S)
@@ -232,7 +241,7 @@ class ReadBlock:
 
     @property
     def num_finished(self) -> int:
-        """The number of dataset rows that are completed in this block."""
+        """The number of dataset rows that end in this block."""
         return sum(row.ends_document for row in self.rows)
 
 
@@ -241,7 +250,7 @@ class DatasetReader:
 
     Args:
         dataset: The run's dataset.
-        location: The result of `locate`.
+        location: The URL or path of the dataset's folder, as returned by `locate`.
         max_memory_bytes: The memory limit of the worker process.
         row_filter: A function that is applied to every row. It returns either the row or a
             replacement that is marked as skipped.
@@ -293,7 +302,7 @@ class DatasetReader:
         return ReadBlock(result, offset_bytes)
 
     def read_all(self, rows: range) -> list[DataRow]:
-        """Reads all rows in a small range. Long documents are truncated to their first piece."""
+        """Reads all rows in a small range. Long documents are truncated to their first chunk."""
         result: list[DataRow] = []
         while len(result) < len(rows):
             result += [row for row in self.read(rows[len(result) :]).rows if row.starts_document]

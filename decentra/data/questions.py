@@ -1,7 +1,8 @@
-"""Generic questions that are unrelated to any peer's training data.
+"""General-knowledge prompts and small talk, used as examples of off-topic input.
 
-The router of an adapter library sends similar questions to the base model, and `train.replay` uses
-these questions to preserve the base model's answers during fine-tuning.
+An adapter library serves several LoRA adapters and routes each prompt to the most relevant one. Its
+router sends prompts that resemble these examples to the base model instead. `train.replay` also
+uses the general-knowledge prompts during fine-tuning, to reduce forgetting.
 """
 
 GENERAL_QUESTIONS = (
@@ -94,7 +95,7 @@ GENERAL_QUESTIONS = (
     "Which tea has the most caffeine?",
 )
 
-# These phrases do not indicate the topic of a chat, even if they occur in a peer's training data.
+# These phrases have no topic, so they should not select an adapter even if it was trained on them.
 SMALL_TALK = (
     "Hello!",
     "Hi!",

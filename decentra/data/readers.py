@@ -51,9 +51,9 @@ def read_raw_rows(path: Path, split: str | None, report: RowReport) -> RawRows:
     """Yields (location, row) pairs from a tabular file or a dataset.
 
     Args:
-        path: A file that is not plain text, a folder written by `save_to_disk`, or a Hub name.
+        path: A file that is not plain text, a folder written by `save_to_disk`, or a Hub ID.
         split: The dataset split to read, or None for the training split.
-        report: The report in which the skipped splits are recorded.
+        report: The loading statistics. Skipped splits are added to them.
 
     Raises:
         DataError: If the rows cannot be read.
@@ -177,7 +177,7 @@ def _suffix(path: Path) -> str:
 def _read_lines(path: Path, max_characters: int = -1) -> Iterator[str]:
     """Yields the lines of a UTF-8 file, or of a UTF-16 file that has a byte order mark.
 
-    Lines longer than `max_characters` are yielded in multiple pieces.
+    Lines longer than `max_characters` are yielded in multiple chunks.
     """
     from fsspec.implementations.local import LocalFileSystem
 
@@ -266,7 +266,7 @@ def _read_json(path: Path) -> RawRows:
             yield _json_row(num_rows, value)
             unparsed = unparsed[end:]
     if unparsed:
-        raise ValueError(f"damaged after {num_rows} rows, at {unparsed[:40]!r}")
+        raise ValueError(f"invalid JSON after {num_rows} rows, at {unparsed[:40]!r}")
 
 
 def _read_csv(path: Path) -> RawRows:

@@ -1,4 +1,8 @@
-"""Reads byte ranges of a file from an untrusted HTTP server, without sending credentials."""
+"""Reads byte ranges of a file from an untrusted HTTP server, without sending credentials.
+
+Peers use this module to read the Parquet files of a run's public dataset. The organiser chooses the
+URL, so redirects and response sizes are validated.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,8 @@ MAX_PAUSE_S = 30.0
 CHUNK_BYTES = 1 << 20
 MIN_FREE_BYTES = 1 << 30  # The disk space that must remain free after downloading a whole file.
 
-# urllib percent-decodes the host before connecting, so hosts with escapes cannot be validated.
+# Rejects percent-escapes in host names. urllib decodes them before connecting, so it could connect
+# to a different host than the one that was validated.
 _PLAIN_SERVER = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?")
 
 
@@ -94,8 +99,8 @@ class RemoteFile(io.RawIOBase):
     Args:
         url: The URL of the file.
         num_bytes: The expected file size, or None to accept any size.
-        on_outage: A callback that receives the reason for a transient network or server failure,
-            after which the request is retried indefinitely. If None, the failure raises DataError.
+        on_outage: A callback that receives a description of a transient network or server failure.
+            The request is then retried indefinitely. If None, such a failure raises DataError.
 
     Attributes:
         size: The file size in bytes.

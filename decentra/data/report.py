@@ -1,4 +1,7 @@
-"""Counts the user's rows and files that are skipped, truncated or modified during loading."""
+"""Collects statistics on data that is skipped, truncated or modified during loading.
+
+The resulting `RowReport` shows users which of their rows and files are not trained on, and why.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,9 @@ from dataclasses import dataclass, field
 
 from decentra.errors import without_escapes
 
-MAX_REASONS = 20  # A chat template could produce a different error message for every row.
+# Limits the distinct reasons per report section. A reason can be an error message from a chat
+# template, and that message may differ for every row.
+MAX_REASONS = 20
 MAX_KEPT_ORIGINS = 100
 MAX_PRINTED_ORIGINS = 3
 MAX_PRINTED_FILES = 20
@@ -41,7 +46,7 @@ class RowReport:
         num_read: The total number of rows read.
         left_out: The rows that are excluded from training, keyed by reason.
         cut: The rows that are truncated because they are too long, keyed by reason.
-        notes: The rows that are used with some other modification, keyed by its description.
+        notes: The rows that are used but have a remark, such as an unused column, keyed by remark.
         unread: The skipped files and splits, keyed by reason.
     """
 

@@ -1,4 +1,7 @@
-"""Streams the user's chats, prompts and texts directly from disk, without caching or tokenizing.
+"""Streams the training examples in a user's local files or Hub datasets, without tokenizing them.
+
+This is the entry point for loading `--data`. `readers` parses the files, and `normalize` converts
+each row to a chat, a prompt with a completion, or plain text. Nothing is cached.
 
 An unreadable file is an error if the user specified it explicitly. Unreadable files inside a folder
 are skipped and recorded in the `RowReport`.
@@ -40,10 +43,11 @@ def read_rows(
     Args:
         locations: Files, folders, datasets written by `save_to_disk`, or dataset names on the
             Hugging Face Hub. `NAME:SPLIT` selects a split of a dataset.
-        report: The report in which skipped files and splits are recorded.
-        columns: The column roles. A file without these columns must be in a known format.
-        needs_text: Whether the model has no chat template, in which case error messages suggest
-            a plain-text column.
+        report: The loading statistics. Skipped files and splits are added to them.
+        columns: The user's `--columns` option, which identifies columns such as the prompt and the
+            answer. A file without these columns must be in a known format.
+        needs_text: True if the model has no chat template. Error messages then suggest a
+            plain-text column.
 
     Raises:
         DataError: If a location cannot be read or has no rows in a known format.

@@ -9,7 +9,8 @@ from pathlib import PurePath
 from decentra.config.dataset import MAX_HELD_OUT_ROWS
 from decentra.errors import DataError
 
-# Smaller datasets may be lists of facts, all of which the model should learn.
+# No validation rows are held out from smaller datasets. Such a dataset is often a list of facts,
+# and the model would never learn the facts that were held out.
 MIN_ROWS_TO_HOLD_OUT = 50
 ROWS_PER_HELD_OUT_ROW = 10
 

@@ -111,7 +111,7 @@ def test_the_delimiter_of_a_table_is_detected(delimiter: str, tmp_path: Path) ->
 
 def test_a_damaged_json_array_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('[{"text": "a"}, {"text": "b" "x": 1}, {"text": "c"}]')
-    with pytest.raises(DataError, match=r"a\.json: .*damaged after 1 rows"):
+    with pytest.raises(DataError, match=r"a\.json: .*invalid JSON after 1 rows"):
         read_dicts(tmp_path / "a.json")
 
 
