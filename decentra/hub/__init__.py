@@ -1,1 +1,1 @@
-"""Downloads model files and validates them regardless of their source. See `sanitiser` first."""
+"""Downloads and validates model files. `sanitiser` describes the validation."""

@@ -1,8 +1,9 @@
 """Handles a model's auxiliary files, such as its tokenizer, chat template and licence.
 
-The auxiliary files that `sanitiser` allows are always distributed with the model. A run splits
-each file into parts of at most `PART_BYTES`. Each part is stored as a content-addressed blob,
-and the manifest lists the digests of the parts.
+A run distributes these files to its peers together with the model. Only files on the allowlist in
+`sanitiser` are distributed. Each file is split into parts of at most `PART_BYTES`, and each part is
+stored as a blob (a file addressed by its hash). The run's manifest, its immutable configuration,
+lists the size of each file and the hashes of its parts.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def split_into_blobs(
 def missing_licence_files(
     files: Mapping[str, object], others: Iterable[Mapping[str, bytes]]
 ) -> dict[str, bytes]:
-    """Returns the licence texts in `others` that are not in `files`, keyed by unused file names."""
+    """Returns the licence texts in `others` that `files` does not contain, under new file names."""
     texts = [other[name] for other in others for name in filter(sanitiser.is_licence_file, other)]
     new_texts = [text for text in dict.fromkeys(texts) if text not in files.values()]
     names = (f"LICENSE-{''.join(letters)}" for letters in product(ascii_uppercase, repeat=3))
@@ -69,14 +70,14 @@ def read_stop_tokens(files: Mapping[str, bytes]) -> list[int]:
 
 
 def with_stop_tokens(files: Mapping[str, bytes], tokens: Iterable[int]) -> dict[str, bytes]:
-    """Returns the generation config with `tokens` as its EOS token ids, keyed by its file name."""
+    """Returns `{file name: contents}` for the generation config, with `tokens` as its EOS ids."""
     settings = json.loads(files.get(GENERATION_CONFIG, b"{}"))
     settings["eos_token_id"] = list(dict.fromkeys(tokens))
     return {GENERATION_CONFIG: json.dumps(settings, indent=2).encode()}
 
 
 def files_to_fetch(manifest: Manifest) -> list[str]:
-    """Returns the names of the run's allowlisted files, the only files that peers download."""
+    """Returns the names of the run's allowlisted files. Peers download no other files."""
     return [name for name in manifest.files if sanitiser.is_run_file(name)]
 
 

@@ -1,13 +1,14 @@
-"""The sanitiser's allowlist for config.json. This module builds no model and downloads nothing.
+"""The allowlist that `sanitiser` applies to an untrusted model's config.json.
 
-A key is allowed if the installed transformers version reads it for the model family, which means
-that the key is a field of the config class or appears in the family's source code. Legacy keys
-such as `rope_theta` are therefore retained, and dropping the other keys does not change the
-model's output under the installed version.
+A key is allowed if the installed transformers version reads it for the model family. That is the
+case if the key is a field of the config class or appears in the family's source code, which
+includes legacy keys such as `rope_theta`. All other keys are unused, so dropping them does not
+change the model's output.
 
 A value is allowed if it consists of numbers, booleans and plain words (strings without characters
-such as dots and slashes), so it cannot refer to a file, a repository or a Python module. Keys that
-select attention or expert kernels are always dropped, because the caller chooses the kernels.
+such as dots and slashes). Such a value cannot refer to a file, a repository or a Python module.
+Keys that select attention or expert kernels are always dropped, because the caller chooses the
+kernels. This module builds no model and downloads nothing.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ def filter_config(values: Mapping[str, Any], dropped: list[str]) -> Json:
 
     Args:
         values: The parsed file.
-        dropped: An output list to which the path of each dropped entry is appended.
+        dropped: An output list that receives the path of each dropped entry.
 
     Raises:
         IntegrityError: If the model uses an unsupported quantization method.
@@ -95,7 +96,7 @@ def filter_plain_entries(
         values: A JSON object.
         known: The keys that may have string values, or None to allow strings for all keys.
             Numeric values are allowed for unknown keys as well.
-        dropped: An output list to which the path of each dropped entry is appended.
+        dropped: An output list that receives the path of each dropped entry.
         path: The dotted path of `values` within its file, including a trailing dot.
     """
     allowed = {}

@@ -1,9 +1,10 @@
 """Downloads model files from the Hugging Face Hub into the local Hub cache.
 
-Only files whose names the sanitiser allows are downloaded, and their sizes are checked first.
-The file contents are sanitised later, when they are loaded.
+Only file names on the allowlist in `sanitiser` are downloaded, and file sizes are checked first.
+The contents are validated later, when they are loaded. Auxiliary files are the small files that
+accompany the weights, such as the tokenizer and the licence.
 
-If the first request, which fetches the model config, fails, the error is reported immediately.
+The first request fetches the model config, and a failure of that request is reported immediately.
 Later requests are retried, so an outage only delays the download.
 """
 
@@ -176,7 +177,7 @@ def find_adapter(source: str) -> Path | None:
         with map_hub_errors(source, NO_MODEL):
             _download(name, revision or None, [sanitiser.ADAPTER_CONFIG])
     except ConfigError:
-        return None  # If the Hub is down, the subsequent request for a model reports the error.
+        return None  # The caller then tries to load a full model, which reports any Hub outage.
     folder = _download_adapter(source)
     with map_hub_errors(source, NO_MODEL):
         _, listed = _list_files(name, folder)
@@ -198,8 +199,8 @@ def download_extras(folder: Path, hub: str, file_names: Collection[str]) -> None
 def _local_folder(source: Path | str) -> Path | None:
     """Returns `source` as a local folder, or None if it should be looked up on the Hub.
 
-    A string of the form `owner/name@commit`, which is how a run specifies its model, is never
-    treated as a local path.
+    A run specifies its model as `owner/name@commit`. A string of that form is never treated as a
+    local path.
     """
     if isinstance(source, Path):
         return source
@@ -212,7 +213,7 @@ def _local_folder(source: Path | str) -> Path | None:
 def _list_files(
     name: str, folder: Path, sufficient: Collection[str] = _EARLIER_DOWNLOAD
 ) -> tuple[str, list[str]]:
-    """Returns a repository's full name (with the owner) and its files at the commit of `folder`.
+    """Returns a repository's full `owner/name` and its file names at the commit in `folder`.
 
     If the request fails and `folder` already contains one of the `sufficient` files, the returned
     file list is empty. Otherwise the request is retried until the Hub is available. The list is

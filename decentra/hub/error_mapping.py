@@ -30,7 +30,7 @@ def map_hub_errors(source: object, if_missing: str) -> Iterator[None]:
 
 
 def explain_hub_error(error: BaseException, source: object, if_missing: str) -> str:
-    """Returns a message with the cause of `error` and a remedy. See `map_hub_errors`."""
+    """Returns the cause of `error` and a remedy. The arguments are as for `map_hub_errors`."""
     from huggingface_hub import constants, errors
 
     if is_disk_full(error):

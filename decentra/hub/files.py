@@ -29,7 +29,7 @@ WEIGHTS_FILE = "model.safetensors"
 ROW_ARGUMENTS_FILE = "row_arguments.json"
 EMBEDDINGS_FILE = "question_embeddings.safetensors"
 README_FILE = "README.md"
-# An exported adapter stores its base model in this subfolder if only the host has that model.
+# An exported adapter includes its base model in this subfolder if the base is not on the Hub.
 BASE_FOLDER = "base"
 SHARD_BYTES = 2 << 30
 MAX_JSON_BYTES = 64 << 20
@@ -62,7 +62,7 @@ def parse_json(data: bytes, origin: str) -> dict[str, Any]:
         value = json.loads(data)
     except (ValueError, RecursionError):
         raise IntegrityError(
-            f"{origin} is not JSON, it is damaged; pull or download the model again"
+            f"{origin} is not JSON and may be corrupt; pull or download the model again"
         ) from None
     if not isinstance(value, dict):
         raise IntegrityError(f"{origin}: expected a JSON object, got {type(value).__name__}")
@@ -148,7 +148,7 @@ class TensorFiles:
         return tuple(self._shard_by_tensor[name].get_slice(name).get_shape())
 
     def main_dtype(self) -> torch.dtype:
-        """Returns the dtype of the largest tensor, which often differs from config.json's dtype."""
+        """Returns the dtype of the largest tensor. The dtype in config.json is often different."""
         largest = max(self, key=lambda name: math.prod(self.shape(name)))
         return self(largest, slice(0, 1)).dtype
 

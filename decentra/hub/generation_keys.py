@@ -1,4 +1,4 @@
-"""The sanitiser's allowlist for generation_config.json. This module performs no I/O.
+"""The allowlist that `sanitiser` applies to an untrusted model's generation_config.json.
 
 A setting is allowed if it is plain data and affects the generated output. Settings that select a
 cache, a compiler, the output type or a decoding method with remote code are dropped. Watermark

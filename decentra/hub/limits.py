@@ -25,7 +25,8 @@ from decentra.errors import IntegrityError
 from decentra.runtime.devices import is_out_of_memory
 
 POLL_S = 0.05
-# A child that uses no CPU time for this long is assumed to be deadlocked on an inherited lock.
+# A child that uses no CPU time for this long is assumed to be deadlocked. That can happen if
+# another thread of the parent held a lock during the fork.
 MAX_IDLE_S = 60.0
 MAX_RESULT_BYTES = 4096  # The result must fit in one atomic pipe write.
 
@@ -48,8 +49,8 @@ def run_with_limits(
 
     Returns:
         The job's return value, or None if the job raised an ordinary exception within the limits.
-        The caller will get the same exception when it repeats the work in its own process, where
-        it can report the error with more context.
+        The exception is not propagated. Callers repeat the job in their own process after this
+        check, so the exception is raised there.
 
     Raises:
         IntegrityError: If the job exceeds a limit or crashes the child process.

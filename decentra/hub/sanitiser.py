@@ -1,12 +1,14 @@
 """Validates model files from a run, the Hugging Face Hub or a local folder against allowlists.
 
-The allowlists cover file names and the keys and values in each JSON file. Anything that is not
-allowlisted is dropped with a warning. If dropping an entry would change the model's output, the
+Model files are untrusted: a crafted file could make transformers execute code or read other local
+files. The allowlists cover file names and the keys and values in each JSON file. Anything that is
+not allowlisted is dropped with a warning. If dropping an entry would change the model's output, the
 whole file is rejected instead.
 
-decentra calls `sanitise` on each file before writing it. transformers and PEFT are never given
-the original folder, only a temporary copy created by `view`, so they cannot load a file or key
-that failed validation.
+decentra calls `sanitise` on each file before writing it. transformers and PEFT are never given the
+original folder, only a temporary copy created by `view`, so they cannot load a file or key that
+failed validation. Auxiliary files are the small files that accompany the weights, such as the
+tokenizer and the licence.
 """
 
 from __future__ import annotations
@@ -49,16 +51,16 @@ TOKENIZER_FILE = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE_FILE = "chat_template.jinja"
 PROMPT_FORMAT_FILE = "prompt_format.json"
-HELD_OUT_FILE = "held_out_rows.json"  # See `data.held_out`.
+HELD_OUT_FILE = "held_out_rows.json"  # The validation rows of a run's public dataset.
 TEMPLATES_FOLDER = "additional_chat_templates"
-# This file stores a `result.ExportedTensor` for each tensor of the exported model.
+# This file maps each tensor of the exported model to its name in the run, its dtype and its shape.
 EXPORTED_TENSORS_FILE = "names.json"
 # This file stores the base model's tensor names, dtype and Hub repository name.
 CHECKPOINT_FORMAT_FILE = "checkpoint_format.json"
 
 MAX_FILE_BYTES = 64 << 20  # Applies to every file except weights.
 MAX_SETTINGS_BYTES = 16 << 20  # Applies to JSON files other than vocabularies.
-MAX_SMALL_FILES_BYTES = 256 << 20  # Limits the total size, since all files are held in memory.
+MAX_SMALL_FILES_BYTES = 256 << 20  # Total for non-weight files, which are held in memory.
 MAX_RANK = 1024
 MAX_NAMED_IN_WARNING = 12  # The maximum number of dropped keys or files listed in a warning.
 
@@ -167,7 +169,7 @@ def sanitise(name: str, data: bytes) -> bytes:
     Configuration files are parsed, filtered and serialized again.
 
     Args:
-        name: The file name, relative to the model folder or as listed in the manifest.
+        name: The file name, relative to the model folder or as listed in the run's configuration.
         data: The file contents.
 
     Raises:
@@ -238,10 +240,10 @@ def read_auxiliary_files(
 
 
 def check_links(folder: Path) -> None:
-    """Raises IntegrityError if a file that decentra would copy is a symlink out of `folder`.
+    """Raises IntegrityError if a model file is a symlink that points outside `folder`.
 
-    Following such a link would leak other local files. Links from a snapshot in the Hub cache to
-    the cache's blob folder are allowed.
+    Only the files that decentra copies are checked. Copying through such a link would leak other
+    local files. Links from a snapshot in the Hub cache to the cache's `blobs` folder are allowed.
     """
     root = folder.resolve()
     is_snapshot = root.match("models--*/snapshots/*")
@@ -507,7 +509,7 @@ def _filter_adapter_config(values: Json, dropped: list[str]) -> Json:
             )
         return all_text_matches(value, _ADAPTER_TEXT_PATTERNS.get(key))
 
-    # PEFT writes dozens of null values, so unknown nulls are dropped without a warning.
+    # PEFT writes null for dozens of unset options. Unknown null options are dropped silently.
     unknown_nulls = {key for key in values if values[key] is None and not passes(key, None)}
     settings = {key: value for key, value in values.items() if key not in unknown_nulls}
     return _select(settings, passes, dropped)

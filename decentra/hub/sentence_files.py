@@ -1,4 +1,4 @@
-"""The sanitiser's allowlist for sentence-transformers files. This module performs no I/O.
+"""The allowlist that `sanitiser` applies to an untrusted model's sentence-transformers files.
 
 sentence-transformers imports the classes specified in these files and passes the entries to their
 constructors, so classes, keys and paths must all be allowlisted. Because every entry affects the

@@ -1,8 +1,8 @@
 """Resumable downloads from the Hugging Face Hub that are retried during outages.
 
-The `huggingface_hub` client times out after a few seconds and deletes the partial file. This
-module therefore downloads weights directly to `blobs/ETAG` in the documented cache layout, where
-the client then finds them.
+If the connection stalls, the `huggingface_hub` client times out after a few seconds and deletes the
+partial file. This module therefore downloads weights itself. It writes them to `blobs/ETAG` in the
+client's documented cache layout, so the client then treats them as cached.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ class HubFile:
     Attributes:
         url: The download URL.
         num_bytes: The file size reported by the Hub.
-        blob: The destination path in the cache, or None if the Hub client downloads the file,
-            as it does for small files.
+        blob: The destination path in the cache. None for files that are left to the Hub client to
+            download, such as small files.
     """
 
     url: str
@@ -77,7 +77,7 @@ class HubFile:
 
 
 def find_missing_file(name: str, revision: str | None, file_name: str) -> HubFile | None:
-    """Fetches a file's metadata from the Hub. Returns None if it is cached or in offline mode."""
+    """Returns a file's Hub metadata, or None if the file is cached or offline mode is enabled."""
     from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
 
     is_cached = try_to_load_from_cache(name, file_name, revision=revision) is not None
