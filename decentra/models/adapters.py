@@ -1,8 +1,9 @@
 """Per-expert LoRA adapters, with conversion to and from the PEFT file format.
 
-PEFT adapts either all or none of the experts in a fused tensor (`target_parameters`), and it
-materialises the adapted tensor in every forward pass. Peers therefore train with this module's
-LoRA implementation, and the result is exported in PEFT format.
+In an MoE model, a peer may train only a subset of the experts. transformers stacks all experts of a
+layer in one fused tensor. PEFT can adapt such a tensor only as a whole (`target_parameters`), and
+it materialises the adapted tensor in every forward pass. Peers therefore train MoE models with this
+module's LoRA implementation, and the result is exported in PEFT format.
 
 Only B is trained (FFA-LoRA, arXiv 2403.12313). A is seeded by the layer name, so it is identical
 on all peers, and averaging the B matrices is equivalent to averaging the weight updates `B @ A`.
@@ -236,7 +237,7 @@ def _linear_layers(model: PreTrainedModel, names: Collection[str]) -> dict[str, 
 
 
 def _matrix_a_like(weight: Tensor, path: str, rank: int, num_inputs: int) -> Tensor:
-    """Returns the result of `_matrix_a` on the same device as `weight`."""
+    """Returns the fixed A matrix for the layer at `path`, on the same device as `weight`."""
     if weight.is_meta:
         return torch.empty(rank, num_inputs, device=META)
     return _matrix_a(path, rank, num_inputs).to(weight.device)
@@ -391,7 +392,8 @@ class PeftLayer:
 def peft_layers(model_config: PreTrainedConfig, config: LoraConfig) -> Iterator[PeftLayer]:
     """Yields the layers that PEFT adapts for this configuration.
 
-    PEFT is applied to a meta model, because its layer names depend on the wrapping order.
+    PEFT's layer names depend on the order in which it wraps the layers. To get the exact names,
+    this function applies PEFT to a model on the meta device.
     """
     from peft import get_peft_model
     from peft.tuners.lora.layer import LoraLayer, ParamWrapper

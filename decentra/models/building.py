@@ -1,7 +1,9 @@
 """Builds a transformers model with one module per expert and loads it one tensor at a time.
 
-The fused expert tensors that transformers uses are never allocated, so peak memory during loading
-does not exceed the size of the loaded model.
+transformers stacks all experts of an MoE layer in fused tensors. Separate modules let a peer train
+a subset of the experts and keep the others frozen, optionally at reduced precision. The fused
+tensors are never allocated, so peak memory during loading does not exceed the size of the loaded
+model.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Reads and writes Hugging Face checkpoints using decentra's per-expert tensor names.
 
-An expert tensor can have three names:
+transformers stacks all experts of an MoE layer in fused tensors, whereas decentra stores each
+expert separately. An expert tensor can therefore have three names:
 
 - The name in the checkpoint file, such as `block_sparse_moe.experts.3.w2.weight`.
 - The fused transformers tensor that contains it, such as `mlp.experts.down_proj`.
@@ -207,8 +208,8 @@ def write_model(
         folder: The output folder, which must exist.
         config: The model's configuration.
         read: A function that returns each tensor in `tensor_shapes`, in the dtype to save.
-        named_like: The tensor names of another checkpoint of this model whose naming convention
-            to follow. Defaults to the names that `save_pretrained` uses for a new model.
+        named_like: The tensor names of a reference checkpoint. The output follows the same naming
+            convention. Defaults to the names that `save_pretrained` uses for a new model.
     """
     fused = {tensor.name: tensor for tensor in fused_tensors(build_meta_model(config))}
 
@@ -375,7 +376,7 @@ class _TensorSource:
         for part in parts:
             tensors = self.convert(meta_model, weights, part)
             changed = {name: change(name, tensor, part.start) for name, tensor in tensors.items()}
-            # transformers restarts the expert index at 0 for each slice.
+            # transformers names a single converted expert as expert 0, so restore its real index.
             renamed = {names[0]: names[part.start] for names in self.names_by_pattern.values()}
             for name, tensor in revert_weight_conversion(meta_model, changed).items():
                 saved_name = find_saved_name(name, self.saved_names) or name

@@ -1,5 +1,7 @@
 """Computes a model's loss on held-out tokens without modifying the model.
 
+The text is split into windows, which are sequences of equal length that are evaluated separately.
+
 Shapes: N tokens in the text, W windows, B batch, T sequence length, V vocabulary.
 """
 

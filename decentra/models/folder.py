@@ -1,4 +1,8 @@
-"""Reads and writes full model folders for the commands that derive new models from checkpoints."""
+"""Opens and atomically writes Hugging Face model folders.
+
+The commands that derive a new model from existing checkpoints, for example by merging them, use
+these functions. An existing model is never overwritten.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,8 @@ def save_checkpoint(
         config: The model configuration, saved as config.json.
         read: A function that returns each tensor in `tensor_shapes`, in the dtype to save.
         files: The contents of auxiliary files, such as tokenizer files, keyed by file name.
-        named_like: The tensor names of another checkpoint whose naming convention to follow.
+        named_like: The tensor names of a reference checkpoint. The output follows the same naming
+            convention.
 
     Raises:
         ConfigError: If the folder is not empty or a tensor has the wrong shape.

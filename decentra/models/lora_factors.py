@@ -1,5 +1,8 @@
 """Represents a PEFT LoRA adapter as per-weight low-rank updates, for any rank, scale or layout.
 
+Adapter merging uses this representation. Each adapted weight, including each expert of an MoE
+layer, gets its own pair of factors A and B, with the LoRA scale folded into B.
+
 Shapes: E experts, R rank, O outputs, I inputs.
 """
 
@@ -30,7 +33,7 @@ class LowRankChange:
         a_RI: The LoRA A matrix.
         b_OR: The LoRA B matrix, multiplied by the adapter's scale.
         is_transposed: Whether the weight has shape [I, O], as in GPT-2.
-        is_of_expert: Whether the weight is one expert's slice of a fused tensor.
+        is_of_expert: Whether the weight belongs to an expert of an MoE layer.
     """
 
     a_RI: Tensor

@@ -36,13 +36,13 @@ def merge_adapter(changes: Mapping[str, ChangeTensor], base: Path, folder: Path)
 
     Args:
         changes: Maps each weight name to a function that applies the adapter to that weight.
-            See `adapters.changes_of_b_matrices`.
+            `adapters.changes_of_b_matrices` creates such a mapping.
         base: The folder that contains the base model and its weights.
         folder: The output folder.
 
     Raises:
         ConfigError: If the base model's format is not supported.
-        IntegrityError: If the base model's files are corrupt or fail the sanitiser's checks.
+        IntegrityError: If the base model's files are corrupt or fail validation.
     """
     config = load_model_config(base)
     with _open_as_plain(base, config) as weights:

@@ -1,5 +1,9 @@
 """The inner optimizer for training from scratch: AdamW with approximately orthogonalised updates.
 
+As in DiLoCo, the inner optimizer performs each peer's local steps between synchronisations. This
+module extends `torch.optim.AdamW` with two optional post-step hooks. `BlockOrthogonalizer` is a
+cheaper approximation of Muon, and `raise_head_moments` damps output head updates for unseen tokens.
+
 Shapes: B blocks per batch, R rows per block, N columns per block, V vocabulary, D hidden.
 """
 
@@ -21,7 +25,7 @@ PERIOD_STEPS = 4
 STEP_LENGTH_FACTOR = 2.5
 BLOCK_ROWS = 32
 NEWTON_SCHULZ_STEPS = 2
-HEAD_MOMENT_FLOOR = 0.1  # see "a language at each peer" in tests/bench/LOG.md
+HEAD_MOMENT_FLOOR = 0.1  # weight of the vocabulary-wide mean in `raise_head_moments`
 MUON_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 CPU_BATCH_ELEMENTS = 1 << 16  # small enough to fit in the CPU cache
 DEVICE_BATCH_ELEMENTS = 1 << 22
@@ -75,7 +79,8 @@ def make_optimizer(
         for index, matrix in enumerate(matrices.values()):
             if head is not None and matrix is head.weight:
                 optimizer.register_step_post_hook(partial(raise_head_moments, index))
-    # This hook runs before the swarm's hook, so synchronisation can reuse the gradient memory.
+    # Free the gradients before `decentra.Swarm` synchronises in its own step hook, so that
+    # synchronisation can reuse their memory.
     optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad())
     return optimizer
 
@@ -93,14 +98,14 @@ def has_overflowed(optimizer: torch.optim.Optimizer) -> bool:
 def raise_head_moments(index: int, optimizer: torch.optim.Optimizer, *_: object) -> None:
     """AdamW post-step hook that damps updates to the output head rows of unseen tokens.
 
-    These rows have a tiny but consistent gradient, which AdamW normalises to a full-size step. As a
-    result, peers with no data in a language lower the logits of that language's tokens and outweigh
-    the peer that does have such data. To prevent this, the hook adds a fraction of the mean squared
-    gradient over the vocabulary to each row's second moment:
+    These rows have a tiny but consistent gradient, which AdamW normalises to a full-size step. For
+    example, if only one peer has German data, all other peers lower the logits of German tokens,
+    and their deltas outweigh that peer's. To prevent this, the hook adds a fraction of the mean
+    squared gradient over the vocabulary to each row's second moment:
 
         v_ij <- beta2 v_ij + (1 - beta2) (g_ij^2 + HEAD_MOMENT_FLOOR * mean over i of g_ij^2)
 
-    Coupled Adam (arXiv 2502.08441) uses only the mean, which is 1.5 % worse when peers have
+    Coupled Adam (arXiv 2502.08441) uses only the mean. That performs 1.5 % worse when peers have
     identically distributed data.
 
     Args:

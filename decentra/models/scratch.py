@@ -81,7 +81,8 @@ def make_config(values: Mapping[str, Any]) -> PreTrainedConfig:
     config.architectures = [type(build_meta_model(config)).__name__]
     config.dtype = torch.float32
     if hasattr(config, "router_aux_loss_coef"):
-        # With the common default of 0.001, a sixth of a new model's experts get too few tokens.
+        # The common default of 0.001 balances too weakly for training from scratch: a sixth of the
+        # experts receive too few tokens.
         config.router_aux_loss_coef = max(config.router_aux_loss_coef, routers.BALANCING_WEIGHT)
     return config
 
@@ -109,8 +110,8 @@ def build_model(
 ) -> PreTrainedModel:
     """Returns a model with frozen experts and weights initialised from `seed`.
 
-    `decentra.Swarm` unfreezes the experts assigned to a peer. Outside a run, call
-    `unfreeze_experts` instead.
+    In a run, `decentra.Swarm` unfreezes the experts that are assigned to this peer. To train the
+    model outside a run, call `unfreeze_experts`.
 
     Args:
         config: The configuration returned by `make_config`.

@@ -1,4 +1,9 @@
-"""Counts a model's parameters and activations to estimate memory use, without loading weights."""
+"""Counts a model's parameters and activations to estimate memory use, without loading weights.
+
+The functions take a model on the meta device. transformers stacks all experts of an MoE layer in
+fused tensors. decentra splits these into one module per expert where possible, so that a peer can
+train a subset of the experts.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +113,7 @@ def _count_own_parameters(module: nn.Module) -> int:
 
 
 def assign_modules(meta_model: PreTrainedModel, names: Iterable[str]) -> dict[str, ModuleId]:
-    """Maps each tensor name to its expert's module ID, or to `DENSE` for non-expert tensors.
+    """Maps each tensor name to the ID of its expert, or to `DENSE` for non-expert tensors.
 
     Args:
         meta_model: The model with fused experts.

@@ -40,7 +40,7 @@ def load_single_adapter(model: Model, folder: Path) -> PeftModel:
 
     Raises:
         ConfigError: If an adapter tensor is missing or does not match the model.
-        IntegrityError: If the adapter fails the sanitiser's checks.
+        IntegrityError: If the adapter files fail validation by `hub.sanitiser`.
     """
     with adapter_view(folder, model.config) as view:
         with TensorFiles(folder, ADAPTER_WEIGHTS) as tensors:

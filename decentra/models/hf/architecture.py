@@ -1,4 +1,8 @@
-"""Inspects a model's architecture for fine-tuning, using only its meta model and configuration."""
+"""Inspects a model's architecture to prepare it for fine-tuning with TRL.
+
+The functions select LoRA target layers, check the output head and determine the context length.
+They need no weights, so the model can be on the meta device (`meta_model`).
+"""
 
 from __future__ import annotations
 
@@ -95,7 +99,7 @@ def _has_layers_before_head(
     return False
 
 
-# ---------------------------------------------------------------- positions
+# ---------------------------------------------------------------- context length
 
 
 def count_positions(config: PreTrainedConfig) -> int | None:

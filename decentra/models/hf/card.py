@@ -37,11 +37,11 @@ class TrainingRecord:
     """The training summary in a model card. All strings are plain text.
 
     Attributes:
-        num_rounds: The round that the exported weights come from.
+        num_rounds: The number of rounds that the exported weights were trained for.
         table: A header row, followed by one row per peer.
         remark: The caption shown below the table.
         warning: A warning about what is missing from the exported model.
-        stages: One sentence per stage of the run, describing its dataset and token count.
+        stages: One sentence per training stage, describing its dataset and token count.
     """
 
     num_rounds: int = 0
@@ -148,7 +148,7 @@ def describe_licences(folder: Path) -> str:
 
 
 def read_licence(*folders: Path) -> str | None:
-    """Returns the folders' licences as a comma-separated string for the manifest, or None."""
+    """Returns the folders' licences as a comma-separated string, or None if there are none."""
     text = ", ".join(dict.fromkeys(each for folder in folders for each in read_licences(folder)))
     return "other" if len(text) > MAX_LICENCE_CHARS else text or None
 

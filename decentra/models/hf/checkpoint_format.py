@@ -1,4 +1,8 @@
-"""Records the base checkpoint's format so that a full fine-tuning run can export the same one."""
+"""Records the tensor names and dtype of a run's base checkpoint.
+
+The record is stored with the run as `CHECKPOINT_FORMAT_FILE`. After full fine-tuning, the export
+uses it to save the trained model in the same format as the base checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ def describe_format(weights: TensorFiles, hub: str | None) -> bytes:
 
 
 def read_format(files: Mapping[str, bytes]) -> CheckpointFormat:
-    """Reads the format from a run's auxiliary files, defaulting to fp32 for runs from scratch."""
+    """Reads the format from a run's files. A model trained from scratch defaults to fp32."""
     if CHECKPOINT_FORMAT_FILE not in files:
         return CheckpointFormat(frozenset(), torch.float32)
     description = json.loads(files[CHECKPOINT_FORMAT_FILE])

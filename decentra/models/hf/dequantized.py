@@ -130,8 +130,8 @@ class DequantizedFiles(TensorFiles):
     def _block_length(self, name: str, dim: int, num_blocks: int) -> int:
         """Returns the FP8 block size along `dim`.
 
-        The configured block size is preferred over one inferred from the shapes, because the last
-        block may be incomplete.
+        The configured block size is preferred. Dividing the tensor size by the number of blocks
+        gives the wrong result if the last block is incomplete.
         """
         size = self.shape(name)[dim]
         match self._block_size:

@@ -1,8 +1,12 @@
-"""Exports the trained model of a run in which peers supply a custom model.
+"""Exports the trained model of a run that uses a custom model and training script.
 
 When the run is created, `list_saved_tensors` and `collect_model_files` record the tensor names and
 files that the model would save. `write_listed_tensors` later writes the trained tensors under those
 names. It never instantiates the model, so the export also works for custom architectures.
+
+Each tensor has two names. Its saved name is the key that `save_pretrained` would write, and its run
+name is the key that peers use to synchronise it. Auxiliary files are the small files that accompany
+the weights, such as the tokenizer and the model config.
 """
 
 from __future__ import annotations
@@ -51,7 +55,8 @@ if TYPE_CHECKING:
 FROZEN_WEIGHTS_FILE = (
     "frozen.safetensors"  # the tensors of the exported model that peers do not train
 )
-# An export can exceed the trained size, because it repeats tied tensors and includes LoRA A.
+# Limits the number of exported values, as a multiple of the number of trained values. The ratio
+# can exceed 1, for example because a tied tensor is exported under each of its names.
 MAX_EXPORT_FACTOR = 16
 _NOT_EXPORTED = (EXPORTED_TENSORS_FILE, sanitiser.CHECKPOINT_FORMAT_FILE, sanitiser.HELD_OUT_FILE)
 
@@ -194,7 +199,7 @@ def collect_model_files(
 
     Args:
         model: Any model. Configuration files are returned only for transformers, PEFT and
-            sentence-transformers models, so that these libraries do not try to load other exports.
+            sentence-transformers models. Other models are exported as a plain state dict.
         tokenizer: An optional transformers tokenizer. A sentence-transformers model uses its
             built-in tokenizer instead.
     """
@@ -379,7 +384,7 @@ def with_older_rope_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
         return result
     result["rope_theta"] = rope["rope_theta"]
     if rope.get("rope_type", "default") != "default" and not settings.get("rope_scaling"):
-        result["rope_scaling"] = rope  # copy every key, because transformers prefers this entry
+        result["rope_scaling"] = rope  # all keys, as transformers lets this override the original
     return result
 
 
@@ -438,7 +443,7 @@ def export_adapter_config(
     model_config: Mapping[str, Any],
     base: str | None,
 ) -> dict[str, Any]:
-    """Returns the adapter config to export, with `base` applied as in `write_small_files`."""
+    """Returns the adapter config to export. If `base` is given, it replaces the base model."""
     config: dict[str, Any] = json.loads(run_adapter)
     if config.get("task_type") == "CAUSAL_LM":
         config |= peft_loader_settings(model_config)

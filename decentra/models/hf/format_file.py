@@ -1,4 +1,8 @@
-"""Saves and loads the prompt format that a model was trained with."""
+"""Saves and loads the prompt format that a model was trained with.
+
+The prompt format records whether the training examples were chats, prompt-completion pairs or plain
+text. Inference reads it from the model folder to format prompts in the same way.
+"""
 
 from __future__ import annotations
 

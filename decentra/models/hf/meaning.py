@@ -2,11 +2,12 @@
 
 Two models with identical tensor shapes can still differ in label order or in the number of
 attention heads. A run records such settings, and `ipc.model_check` compares each peer's settings
-with the recorded values. Only keys that are present on both sides are compared.
+with the recorded values. Only keys that are present on both sides are compared. Personal tensors
+stay local to each peer, so the settings of fully personal modules may differ.
 
-Every setting that transformers reads is included unless this module explicitly excludes it. A false
-mismatch is easy to fix because the error reports the key, whereas an undetected mismatch silently
-corrupts training.
+Every setting that transformers reads is compared unless this module explicitly excludes it.
+Comparing too many settings is the safer mistake: it causes an error that reports the key, whereas
+an undetected mismatch silently corrupts training.
 """
 
 from __future__ import annotations
@@ -60,8 +61,8 @@ def meaning_of_weights(model: nn.Module, personal: Collection[Tensor] = ()) -> d
         model: Any model. Settings are collected only from its transformers and
             sentence-transformers submodules.
         personal: The tensors that stay local to each peer. A submodule is skipped if all of its
-            parameters are personal. Label settings are skipped if a personal tensor has one row
-            per label.
+            parameters are personal. Label settings are skipped if the classifier head is personal,
+            which is assumed if a personal tensor has one row per label.
 
     Returns:
         The JSON-encoded values, keyed by a path such as "config.text_config.hidden_act".

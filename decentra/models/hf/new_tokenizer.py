@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 EOS_TOKEN = "<|endoftext|>"
 BYTE_EOS_ID = 0xFF  # this byte never occurs in valid UTF-8
-MAX_BYTE_VOCAB = 512  # a larger vocabulary implies that the model expects a subword tokenizer
+MAX_BYTE_VOCAB = 512  # models with a larger vocabulary are assumed to need a subword tokenizer
 
 
 def make_byte_tokenizer() -> PreTrainedTokenizerBase:
@@ -44,7 +44,7 @@ def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> PreTrainedTo
 
     Raises:
         ConfigError: If the tokenizer is not found or has no special token with id `eos_token_id`.
-        IntegrityError: If the tokenizer files fail the sanitiser's checks.
+        IntegrityError: If the tokenizer files fail validation by `hub.sanitiser`.
     """
     tokenizer = _load(source)
     if isinstance(eos_token_id, list):

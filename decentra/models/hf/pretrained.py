@@ -1,8 +1,8 @@
 """Loads pretrained models and adapters with transformers and PEFT, from a folder or the Hub.
 
-All files are validated by `sanitiser` first, and each configuration is test-built under CPU time
-and memory limits before use. A "meta model" is a model on the meta device, which provides tensor
-names and shapes without allocating memory.
+Model files are untrusted. The sanitiser (`hub.sanitiser`) first validates them against allowlists,
+and each configuration is then built in a subprocess with CPU time and memory limits. A "meta model"
+is a model on the meta device, which provides tensor names and shapes without allocating memory.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 MAX_LAYERS = 2048
 BUILD_CPU_S = 60
 BUILD_MEMORY_BYTES = 1 << 30
-MAX_PARAMETERS_PER_BYTE = 4  # a 4-bit checkpoint stores two parameters per byte
+MAX_PARAMETERS_PER_BYTE = 4  # twice the density of a 4-bit checkpoint, to leave a margin
 SPARE_PARAMETERS = 1 << 20
 # Checkpoints use at most 4 bytes per parameter (fp32), but may also contain unused tensors.
 MAX_BYTES_PER_PARAMETER = 8
@@ -528,8 +528,8 @@ def check_adapter_limits(
 
     num_added = _build_with_limits("building the adapter", count_added)
     if num_added is None:
-        # The subprocess raised an exception. Reproduce it on the meta model, because on a real
-        # model PEFT could exhaust memory before failing.
+        # The subprocess raised an exception. Reproduce it here on the meta model to get the error
+        # message. On a model with real weights, PEFT could exhaust memory before failing.
         try:
             num_added = count_added()
         except Exception as error:  # an invalid configuration can raise any exception type
@@ -550,7 +550,7 @@ def check_adapter_size(num_added: int, max_parameters: int) -> None:
 
 @contextmanager
 def adapter_view(folder: Path, config: PreTrainedConfig) -> Iterator[str]:
-    """Yields a temporary folder with a validated view of the adapter for PEFT to load.
+    """Yields a temporary folder with the validated adapter files for PEFT to load.
 
     Args:
         folder: The adapter's folder.
@@ -575,8 +575,9 @@ def adapter_view(folder: Path, config: PreTrainedConfig) -> Iterator[str]:
 def add_lora(model: PreTrainedModel, config: LoraConfig) -> PeftModel:
     """Wraps a model with a standard LoRA adapter. Peers load the adapter weights when they join.
 
-    Both A and B are trained. Summing the peers' deltas is then exact only to first order, but
-    freezing A gives much worse results (tests/bench/LOG.md, 27 December 2026).
+    Both A and B are trained. The peers' deltas are summed separately for A and B, which matches
+    summing their changes to `B @ A` only to first order. Freezing A would make the sum exact, but
+    gives much worse results (see tests/bench/LOG.md, 27 December 2026).
 
     Args:
         model: A transformers model, which PEFT modifies in place.

@@ -5,8 +5,8 @@
   their kernels require specific GPUs and code downloaded from the Hub.
 - Other formats cannot be fine-tuned, because they need packages that decentra does not install.
 
-After dequantization, the experts of an FP8 or MXFP4 MoE model are packed and assigned to peers in
-the same way as for an unquantized model.
+After dequantization, an FP8 or MXFP4 MoE model is treated like an unquantized model: each peer can
+train a subset of its experts and store the others at reduced precision.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Saves and loads the arguments that were used to tokenize a model's training examples."""
+"""Saves and loads the arguments that were used to tokenize a model's training examples.
+
+These `trl.SFTConfig` arguments, such as `max_length`, are stored in the model folder. Evaluation
+and merging read them to tokenize dataset rows in the same way as training did.
+"""
 
 from __future__ import annotations
 

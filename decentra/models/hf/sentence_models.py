@@ -32,7 +32,7 @@ _MODEL_ATTRIBUTES = (
 
 
 def can_export_modules(model: nn.Module) -> bool:
-    """Returns whether `model` is a sentence-transformers model that the sanitiser accepts."""
+    """Returns whether `model` is a sentence-transformers model that `hub.sanitiser` accepts."""
     try:
         return is_sentence_model(model) and bool(module_files(model))
     except IntegrityError:

@@ -1,5 +1,6 @@
-"""Loads tokenizers through the sanitiser and tests them under CPU time and memory limits.
+"""Loads untrusted tokenizers and tests them under CPU time and memory limits.
 
+The sanitiser (`hub.sanitiser`) validates the files against allowlists, but that is not sufficient.
 A chat template is executable code. The Jinja sandbox blocks access to files and modules, but it
 does not limit CPU time or memory. A tokenizer's normalizers and padding settings can also exhaust
 these resources.
@@ -28,7 +29,8 @@ if TYPE_CHECKING:
 
 Chat = list[dict[str, Any]]
 
-# Fallback chat template. It adds no special tokens, because the model was not trained on them.
+# The chat template for models without one. It marks roles with plain text, because such a model
+# has not been trained on special role tokens.
 PLAIN_TEMPLATE = (
     "{% for message in messages %}{{ message['role'].capitalize() }}: {{ message['content'] }}"
     "{{ eos_token if message['role'] == 'assistant' else '' }}\n{% endfor %}"

@@ -1,8 +1,8 @@
 """Detects untrained tokens, such as an end-of-turn token that a base model cannot generate.
 
-Base models often ship with the chat template of their instruction-tuned variant, whose special
-tokens never appeared in the pretraining data. These tokens have nearly identical rows in the output
-layer. An adapter does not modify that layer, so it cannot learn to distinguish between them.
+Base models often ship with the chat template of their instruction-tuned variant. The template's
+special tokens never appeared in the pretraining data, so they have nearly identical rows in the
+output layer. An adapter does not modify that layer and cannot learn to distinguish these tokens.
 
 Shapes: R rows of the output layer, D hidden size.
 """
@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 NUM_COMPARED_ROWS = 32  # number of rows read around the token and at the end of the vocabulary
-# The threshold is relative to the median row norm (tests/bench/LOG.md, "untrained tokens").
+# A token is untrained if its row is this close to zero or to another row, as a fraction of the
+# median row norm. See "untrained tokens" in tests/bench/LOG.md.
 MAX_UNTRAINED_DISTANCE = 0.05
 
 

@@ -1,5 +1,8 @@
 """Splits an MoE layer into per-expert modules that can be trained or frozen individually.
 
+A peer may train only a subset of a model's experts. It keeps a frozen copy of each remaining
+expert, optionally quantized, for the forward pass.
+
 transformers stores a layer's experts in fused tensors, so `requires_grad` applies to all experts at
 once. `separate_experts` keeps the transformers module but replaces its tensors and forward pass.
 Each expert gets separate parameters named `<experts>.<number>.<projection>.weight`, `.bias` and
@@ -33,9 +36,9 @@ IMPLEMENTATION = "decentra"  # the name registered with the transformers `Expert
 class Projection(nn.Module):
     """One projection of one expert, stored either as trainable fp32 weights or as a frozen copy.
 
-    `weight` is the same Parameter object in both states and has zero rows while frozen, so an
-    existing optimizer can train an expert that is unfrozen later. The projection may also have a
-    LoRA B matrix.
+    While the projection is frozen, `weight` is an empty tensor. Unfreezing reuses the same
+    Parameter object, so an optimizer that was created earlier still updates it. The projection may
+    also have a LoRA B matrix.
 
     Args:
         copy: The storage for the frozen copy. The projection is initially frozen.

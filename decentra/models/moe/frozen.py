@@ -1,7 +1,9 @@
 """Stores the weights of a layer's frozen experts in 32, 16, 8 or 4 bits.
 
-All frozen weights of a layer share one byte buffer, so an offloaded layer can be transferred to the
-device with a single copy.
+A peer that trains only a subset of an MoE model's experts still needs the others for the forward
+pass. It stores them frozen and packed, that is, converted to the chosen bit width. All frozen
+weights of a layer share one byte buffer, so a layer that is offloaded to CPU memory can be
+transferred to the device with a single copy.
 
 Shapes: E experts, G selected experts, O outputs, I inputs, R rows per write, W stored values per
 row, C scales per row, N bytes per layer.
@@ -39,7 +41,7 @@ class FrozenStorage:
     Attributes:
         bits: 32 (fp32), 16 (bf16), 8 (int8 with one scale per row), or 4 (NF4 with one scale per
             64 values; arXiv 2305.14314, section 3).
-        is_offloaded: Whether to offload the weights to host memory, with only two layers on the
+        is_offloaded: Whether to offload the weights to CPU memory, with only two layers on the
             device at a time.
         folder: If set, the weights are memory-mapped from files in this folder, which implies
             offloading.
@@ -51,7 +53,7 @@ class FrozenStorage:
 
     @property
     def stays_on_host(self) -> bool:
-        """Whether the weights are offloaded to host memory or to memory-mapped files."""
+        """Whether the weights are offloaded to CPU memory or to memory-mapped files."""
         return self.is_offloaded or self.folder is not None
 
 
@@ -177,7 +179,7 @@ class FrozenExperts(nn.Module):
         return slice(start, start + num_bytes)
 
     def _allocate(self, device: torch.device) -> nn.Parameter:
-        """Allocates the storage as a parameter, because DDP broadcasts buffers on every forward."""
+        """Allocates the storage as a parameter. DDP would broadcast a buffer on every forward."""
         if self.storage.folder is not None:
             zeros_N = mapped_zeros(self.storage.folder, (self._num_bytes,), torch.uint8)
         else:
@@ -189,7 +191,7 @@ class FrozenExperts(nn.Module):
         return packed_N
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
-        """Applies `fn` unless the weights are offloaded, so `model.to` leaves them on the host."""
+        """Applies `fn` unless the weights are offloaded, so `model.to` leaves them on the CPU."""
         if not self.storage.stays_on_host:
             super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
         return self
@@ -253,7 +255,7 @@ def _pack_int8(exact_RI: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _pack_nf4(exact_RI: Tensor) -> tuple[Tensor, Tensor]:
-    """Quantizes rows to NF4, padding each to whole blocks so rows can be written separately."""
+    """Quantizes rows to NF4. Each row is padded so that no quantization block spans two rows."""
     from bitsandbytes.functional import quantize_4bit
 
     num_rows, num_columns = exact_RI.shape

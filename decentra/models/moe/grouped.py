@@ -32,9 +32,9 @@ from decentra.models.moe.frozen import PackedStack
 from decentra.runtime import devices
 
 NUM_SLICES = 4  # on a GPU, a quarter of the matrices are dequantized at a time
-MIN_LOOP_FLOPS = 1.6e8  # see `best_grouping`
-# On a CPU, `Loop` dequantizes small matrices in batches, because the overhead of one call equals
-# the cost of dequantizing 50,000 values.
+MIN_LOOP_FLOPS = 1.6e8  # the smallest per-expert matmul that hides a GPU kernel launch
+# On a CPU, `Loop` dequantizes small matrices in batches of this many values. Batching amortises the
+# per-call overhead, which costs as much as dequantizing 50,000 values.
 UNPACKED_VALUES = 1 << 18  # small enough to fit in the CPU cache
 GROUPED_ALIGNMENT = 8  # the grouped kernel requires row sizes that are multiples of 16 bytes
 
@@ -157,7 +157,7 @@ class Grouping(ABC):
 
 
 class Loop(Grouping):
-    """Runs one matmul per expert that has rows, which keeps that expert's weights in CPU cache."""
+    """Runs one matmul per expert, skipping experts without rows. This is cache-friendly on CPUs."""
 
     def multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
         busy = {number: count for number, count in enumerate(self._counts) if count}

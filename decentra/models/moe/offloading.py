@@ -1,5 +1,9 @@
 """Prefetches offloaded frozen experts to the device one layer before they are needed.
 
+To save GPU memory, the MoE experts that a peer does not train can be offloaded to CPU (host)
+memory. Each layer's frozen experts are stored in one byte buffer, which is copied to the device in
+the background while the previous layer runs.
+
 Shapes: N bytes per layer.
 """
 

@@ -1,10 +1,17 @@
-"""Packs a fragment of frozen experts into the quantized format that the trainer stores them in.
+"""Quantizes frozen expert weights in the sidecar, so that the trainer only has to copy them.
 
-On a CPU, quantizing is much slower than copying, so the sidecar process quantizes the weights and
-the trainer only copies the result. A packed fragment is a sequence of 4-byte words, so it can be
-passed in the leading elements of the fragment's fp32 vector. The fragment's tensors ("slots") are
-stored consecutively: a frozen matrix as its scales followed by its values, and any other tensor in
-fp32.
+On a CPU, quantizing is much slower than copying and would delay training.
+
+Terms:
+- sidecar: The networking process that runs next to the trainer.
+- frozen expert: An MoE expert that this peer does not train. The trainer stores it quantized.
+- fragment: A group of parameters that is synchronised as a unit. The two processes exchange it as a
+  flat fp32 vector in shared memory.
+- slot: One tensor, or a range of its rows, within a fragment.
+
+A packed fragment is a sequence of 4-byte words, so it can be written to the start of the fragment's
+fp32 vector. The slots are stored consecutively. A frozen matrix is stored as its quantization
+scales followed by its quantized values, and any other tensor is stored in fp32.
 
 Shapes: N elements in a fragment, W words in a packed fragment or slot.
 """
@@ -30,7 +37,7 @@ def is_worth_packing(shape: tuple[int, ...], bits: int) -> bool:
 
 
 def pack_fragment(fragment: Fragment, exact_N: Tensor, bits: Mapping[str, int]) -> Tensor:
-    """Packs a fragment's weights.
+    """Quantizes a fragment's frozen matrices and serializes all of its slots.
 
     Args:
         fragment: The fragment, which defines the layout of `exact_N`.

@@ -105,7 +105,7 @@ def find_balancing_bias(model: nn.Module) -> str | None:
 
 @contextmanager
 def record_routing(model: nn.Module) -> Iterator[list[Routing]]:
-    """Yields a list to which a `Routing` record is appended on every router forward pass.
+    """Yields a list that receives a `Routing` record on every router forward pass.
 
     The hooks perform no tensor operations, so activation checkpointing can safely recompute the
     forward pass after they are removed.

@@ -1,1 +1,4 @@
-"""Transfers weights between a trainer's model and its sidecar. See `shared` for an overview."""
+"""Transfers weights between a trainer's model and its sidecar, the peer's networking process.
+
+See `shared` for an overview.
+"""

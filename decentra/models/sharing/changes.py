@@ -1,6 +1,8 @@
 """Detects tensor changes by comparing samples of their values, which is cheap for any model size.
 
-For sharded tensors, each rank samples only its local shard and does not communicate.
+`decentra.Swarm` uses this module to notice when a training loop modifies tensors, such as frozen
+weights, that it does not expect to change. Samples can also be compared across peers. For sharded
+tensors, each rank samples only its local shard and does not communicate.
 
 Shapes: K sampled values.
 """
@@ -23,8 +25,9 @@ _PRIME = 2_654_435_761
 MIN_SAMPLED_VALUES = 1024
 MAX_SAMPLED_VALUES = 1 << 18
 NUM_COMPARED_VALUES = 16
-# 16-bit rounding changes a value by at most 0.4 %, and the largest fp16 value is 65,504.
+# The relative tolerance for comparing samples. Rounding to 16 bits causes an error of up to 0.4 %.
 MAX_ROUNDING = 0.01
+# Samples are clamped to this magnitude, so that values beyond the fp16 range still compare equal.
 MAX_COMPARED_VALUE = 6e4
 
 
@@ -32,7 +35,8 @@ class ChangeWatch:
     """Detects which tensors have changed since the last call to `remember`.
 
     Args:
-        tensors: The tensors to watch, keyed by name. Each must satisfy `has_plain_values`.
+        tensors: The tensors to watch, keyed by name. Quantized, sparse and meta tensors are not
+            supported.
         count_values: A function that returns the sample size for a tensor, such as `Tensor.numel`.
     """
 
@@ -94,7 +98,7 @@ def has_equal_values(first: Tensor, second: Tensor) -> bool:
 
 
 def take_sample(values: Tensor, size: int) -> Tensor:
-    """Returns a copy of up to `size` elements, at indices that depend only on the two sizes."""
+    """Returns a copy of up to `size` elements, taken at deterministic indices."""
     if values.numel() <= size:
         return values.clone()
     return values.take(_positions(values.numel(), size, values.device))

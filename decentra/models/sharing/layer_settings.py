@@ -76,9 +76,9 @@ def _layers_of(
 
 
 def _describe(value: object) -> str | None:
-    """Formats a setting for comparison, or returns None for values like the padding "same".
+    """Formats a setting as a string, or returns None if the setting should not be compared.
 
-    Such values are not compared, because different spellings can be equivalent.
+    For example, `padding="same"` is not compared, because it can be equivalent to a number.
     """
     if isinstance(value, tuple | list) and len(set(map(repr, value))) == 1:
         value = value[0]  # a stride of (2, 2) is equivalent to 2

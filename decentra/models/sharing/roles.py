@@ -1,8 +1,12 @@
 """Assigns each tensor in a model's state dict a role: shared, frozen or personal.
 
-Shared tensors are averaged across peers, frozen tensors are constant, and personal tensors stay
-local to each peer (see `deltas.fragments.unshared`). `assign_roles` derives the roles from a local
-model. The organiser's roles are recorded in the run, and peers adopt them with `Roles.in_run`.
+- Shared tensors are averaged across peers in each round.
+- Frozen tensors are constant.
+- Personal tensors are trained locally and never leave the peer, like a per-peer classifier head.
+
+`assign_roles` derives the roles from a local model. A run records the roles of the organiser's
+model in its layout, and the other peers adopt them with `Roles.in_run`. The layout also groups the
+shared tensors into fragments, which are the units of synchronisation.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ class Roles:
         shared: The parameters and floating-point buffers that are averaged in each round.
         frozen: The tensors that training is not expected to change.
         personal: The tensors that are never sent to other peers.
-        personal_prefixes: The name prefixes of personal modules. See `UnsharedTensors`.
+        personal_prefixes: The name prefixes of entirely personal modules, such as "head.".
     """
 
     shared: dict[str, SharedTensor]
@@ -76,7 +80,7 @@ class Roles:
         return replace(self, shared=shared, frozen=self.frozen | frozen)
 
     def in_run(self, layout: Layout) -> Roles:
-        """Returns the roles under a run's layout. The model must have passed `check_model`."""
+        """Returns a copy with the roles in a run's layout. The model must match that layout."""
         run_shapes = layout.shapes
         # A tensor that the run shares stays shared, even if the layout also marks it as personal.
         personal_names = layout.unshared.personal_among(self.names) - run_shapes.keys()
@@ -202,7 +206,7 @@ def _modules(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
 
 
 def _modules_of_only(model: nn.Module, parameter_ids: set[int]) -> list[nn.Module]:
-    """Returns the modules that have parameters, all of which are in `parameter_ids`."""
+    """Returns the modules whose parameters are all in `parameter_ids`, except empty modules."""
     if not parameter_ids:
         return []
     modules = []

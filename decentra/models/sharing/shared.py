@@ -1,7 +1,15 @@
-"""Reads and writes the shared tensors of a trainer's model, which are synchronised across peers.
+"""Copies weights between a trainer's model and the vectors that it shares with its sidecar.
 
-Shared tensors are grouped into fragments, and each fragment is exchanged with the sidecar process
-as a flat fp32 vector. This module performs no I/O.
+Terms:
+- trainer, sidecar: A peer's training process and the networking process next to it.
+- shared tensor: A parameter or buffer that is synchronised across peers.
+- fragment: A group of shared tensors that is synchronised as a unit. The trainer and the sidecar
+  exchange it as a flat fp32 vector in shared memory.
+- slot: One tensor, or a range of its rows, within a fragment's vector.
+- frozen copy: The possibly quantized weights of an MoE expert that only other peers train.
+- packed fragment: A fragment whose frozen copies the sidecar has already quantized.
+
+This module performs no I/O.
 
 Shapes: M elements in all shared tensors, N elements in a fragment, W words in a packed fragment.
 """
@@ -91,9 +99,9 @@ class SharedTensor(ModelTensor):
 
     Attributes:
         module: `DENSE` for a parameter, or one of `BUFFER_MODULES` for a buffer.
-        carry: The fp32 rounding residual of a 16-bit tensor. Without the residual, the next delta
-            would undo the part of an update that was lost to rounding. The residual is stored in
-            host memory because it is twice as large as the tensor.
+        carry: The fp32 rounding residual of a 16-bit tensor, or None. `copy_to` adds it back.
+            Otherwise the rounding error would look like a local change and be sent in the next
+            delta. The residual is twice as large as the tensor, so it is kept in CPU memory.
     """
 
     module: ModuleId
@@ -160,7 +168,7 @@ class SharedBuffer(SharedTensor):
         super().load(values, rows)
 
     def _within_range(self, values: Tensor) -> Tensor:
-        """Clamps values to the buffer's dtype range so that fp32 mask values do not overflow."""
+        """Clamps values, such as large negative mask entries, to the range of the buffer dtype."""
         dtype = self.tensor.dtype
         if dtype.itemsize >= values.dtype.itemsize:
             return values
@@ -187,7 +195,7 @@ class SharedExpertMatrix(SharedTensor):
     def packed_bits(self) -> int | None:
         """The bit width to which the sidecar quantizes this matrix, or None if it does not.
 
-        The sidecar quantizes only for CPU trainers, because a GPU quantizes faster locally.
+        The sidecar quantizes only for CPU trainers. A GPU trainer quantizes faster on its GPU.
         """
         bits = self.owner.frozen_bits
         is_on_cpu = self.owner.weight.device.type == "cpu"
@@ -248,7 +256,7 @@ class ShardedTensor(SharedTensor):
         return super().tensor
 
     def copy_to(self, values: Tensor, rows: Rows) -> None:
-        """Copies the local shard into `values` and zeroes the rest, as `Ranks.assemble` expects."""
+        """Copies the local shard into `values` and zeroes the rest, for summing across ranks."""
         values.zero_()
         if sharding.is_first_replica(self.tensor):
             overlap = self._overlap(rows)
@@ -357,7 +365,8 @@ def frozen_matrices(
 ) -> dict[str, tuple[Any, Tensor]]:
     """Returns up to `MAX_SAMPLED_MATRICES` weight matrices that are not in `shared`.
 
-    The matrices are ordered by a hash of their names, so the order does not depend on precision.
+    The matrices are ordered by a hash of their names. Peers therefore select the same matrices,
+    even if they load the model at different precisions.
 
     Returns:
         A (module, parameter) pair per matrix, keyed by parameter name.
@@ -376,7 +385,7 @@ def frozen_matrices(
 
 @torch.no_grad()
 def frozen_samples(model: nn.Module, shared: Mapping[str, ModelTensor]) -> dict[str, str]:
-    """Returns a sample of each matrix in `frozen_matrices`, in the format of `sample_matrix`.
+    """Returns a few values of each frozen matrix as a hex string, for comparing base models.
 
     A quantized layer is sampled by applying it to unit vectors, and its sample is prefixed with
     `APPROXIMATE_MARK`. Matrices offloaded by `device_map` are on the meta device and are skipped.
@@ -397,7 +406,10 @@ def frozen_samples(model: nn.Module, shared: Mapping[str, ModelTensor]) -> dict[
 
 
 def sample_lora_scale(model: nn.Module) -> dict[str, str]:
-    """Returns the first PEFT LoRA layer's scale as a sample, because no tensor stores the scale."""
+    """Returns the scale of the first PEFT LoRA layer, in the format of `frozen_samples`.
+
+    The scale is not stored in any tensor, so comparing matrices would not detect a mismatch.
+    """
     for layer in model.modules():
         scales = getattr(layer, "scaling", None)
         if isinstance(scales, dict) and scales:
@@ -452,7 +464,7 @@ class SharedModel:
         model: The trainer's model.
         shared: The model's shared tensors, keyed by their names in the run.
         optimizers: The registered optimizers. Their state is discarded when it becomes stale.
-        foreign_fragments: The fragments that only other peers train, set by `leave_to_others`.
+        foreign_fragments: The fragments that only other peers train. See `leave_to_others`.
         packed_bits: The bit width of each matrix that the sidecar quantizes while the matrix is
             frozen, keyed by name.
     """
@@ -482,7 +494,7 @@ class SharedModel:
 
     @property
     def is_on_cpu(self) -> bool:
-        """Whether any shared parameter is on the CPU, so that training steps use host memory."""
+        """Whether any shared parameter is on the CPU, so that training steps use CPU memory."""
         parameters = [shared for shared in self.shared.values() if shared.module == DENSE]
         return any(shared.tensor.device.type == "cpu" for shared in parameters)
 
@@ -498,7 +510,7 @@ class SharedModel:
         self._fragments = {}
 
     def release(self) -> None:
-        """Detaches the vectors and restores `requires_grad` so that the model can join again.
+        """Detaches the vectors and restores `requires_grad` so that the model can rejoin a run.
 
         Frozen experts remain in their frozen storage format.
         """
@@ -570,7 +582,7 @@ class SharedModel:
                     shared.shift(values, slot.rows)
                 case "load":
                     shared.load(values, slot.rows)
-                    if fragment not in self.foreign_fragments:  # foreign ones load every round
+                    if fragment not in self.foreign_fragments:  # only if this peer trains it
                         self._drop_diverged_state(shared.tensor)
                 case "swap":
                     shared.swap(values, slot.rows)

@@ -1,8 +1,9 @@
-"""Copies vectors between host memory and a device, using pinned memory where it is faster.
+"""Copies vectors between CPU (host) memory and a device, using pinned memory where it is faster.
 
-The memory shared with the sidecar process is pageable, so a GPU cannot access it directly. Vectors
-are therefore copied in chunks through two small pinned buffers (double buffering): the CPU copies
-one chunk while the GPU transfers another.
+The training process exchanges weights with the peer's networking process through shared memory.
+That memory is pageable, so a GPU cannot access it directly. Vectors are therefore copied in chunks
+through two small pinned buffers (double buffering): the CPU copies one chunk while the GPU
+transfers another.
 
 Shapes: N elements per vector, n elements per chunk, P elements per buffer.
 """

@@ -1,7 +1,11 @@
-"""Loads the frozen tensors stored with a run into a peer's model.
+"""Loads a run's frozen tensors into a peer's model.
 
-If any local frozen tensor differs from the run's in value or dtype, the peer downloads all stored
-tensors, once per machine. The functions here are collectives, so all ranks must call them.
+Frozen tensors are not trained, but they must be identical on all peers. The run therefore stores
+the organiser's frozen tensors in a file and records a hash (digest) of each. If any local tensor
+differs in value or dtype, the peer downloads that file, once per machine.
+
+A peer may consist of several `torch.distributed` ranks. The functions here are collectives, so all
+ranks must call them.
 """
 
 from __future__ import annotations
@@ -34,7 +38,9 @@ def digest_of_tensor(tensor: Tensor) -> Digest:
 def find_differing(
     frozen: Mapping[str, ModelTensor], stored: Sequence[StoredTensor], ranks: Ranks
 ) -> list[StoredTensor]:
-    """Returns the loadable stored tensors whose values differ from the model's on any rank.
+    """Returns the stored tensors that differ from the model's tensors on any rank.
+
+    Quantized, sparse and meta tensors cannot be overwritten, so they are skipped.
 
     Args:
         frozen: The model's frozen tensors, keyed by name.
@@ -64,7 +70,7 @@ def load_stored(
         ranks: This peer's ranks.
 
     Raises:
-        IntegrityError: If the file is unreadable or does not match the run's layout.
+        IntegrityError: If the file is unreadable or does not match the recorded shapes and hashes.
     """
     try:
         with ExitStack() as stack:
