@@ -87,7 +87,7 @@ def test_truncated_weights_or_a_damaged_config_are_noticed(tmp_path: Path) -> No
         INTEGRITY, "not a complete safetensors file"
     )
     (model / "config.json").write_text("{")
-    decentra("generate", model).refused(INTEGRITY, "damaged")
+    decentra("generate", model).refused(INTEGRITY, "may be corrupt")
 
 
 @pytest.mark.slow_variants
