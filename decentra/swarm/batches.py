@@ -1,8 +1,12 @@
 """Iterates over a user's data loader, starting at the step where a synchronous run resumes.
 
-Resuming requires a data order that a restarted process can reproduce. The loop's own random number
-generators are never seeded or restored for this purpose. With differential privacy, that would
-repeat the noise, and an attacker could subtract it.
+This module supports `Swarm.batches`. A synchronous run divides each peer's steps among its rounds.
+After a restart or a rollback, the peer must therefore continue at a specific batch. A pass is one
+iteration over a loader, usually an epoch.
+
+Resuming requires a reproducible data order, so the sampler is seeded. The loop's other random
+number generators are never seeded or restored. With differential privacy, reseeding them would
+repeat the same noise, and an attacker could cancel it by subtracting two deltas.
 """
 
 from __future__ import annotations
@@ -22,8 +26,12 @@ from decentra.swarm.counting import length_of
 Item = TypeVar("Item")
 
 NUM_SEEDS = 1 << 64  # the number of seeds that torch accepts
-MAX_BATCHES_PER_STEP = 2048  # exceeds typical gradient accumulation, but a warm-up may be longer
-NUM_COMPARED_STEPS = 4  # overflows also add batches, but not equally to consecutive steps
+# `StepWatch` reports a loop that consumes this many extra batches without a step. The value
+# exceeds typical gradient accumulation, but a warm-up phase without steps may be longer.
+MAX_BATCHES_PER_STEP = 2048
+# A wrong `batches_per_step` is reported only if this many consecutive steps consume the same
+# number of batches. A single step may consume extra batches because of an fp16 overflow.
+NUM_COMPARED_STEPS = 4
 NO_STEP_ADVICE = (
     "If gradients overflow in fp16, train in bf16 or fp32. Otherwise pass the optimizer to Swarm, "
     "or call swarm.step()"
@@ -93,7 +101,8 @@ class BatchCursor:
         num_earlier: The total number of batches in the earlier passes.
         index: The position in batches, relative to the start of the current pass. It may lie beyond
             the end of that pass.
-        step_offset: The `Pace.step_offset` for which the position is valid.
+        step_offset: The peer's step in the run minus its local step count, when the position was
+            set. If the offset changes, for example in a rollback, the caller must seek again.
     """
 
     def __init__(self) -> None:
@@ -162,7 +171,7 @@ class BatchCursor:
     def rest_of_pass(self, seed: int | None) -> Iterator[Any]:
         """Yields the remaining batches of the current pass, advancing the position.
 
-        `seed` is passed to `begin_epoch`.
+        `seed` makes the shuffled order reproducible. If it is None, the sampler is not seeded.
         """
         length = length_of(self._loader)
         batches: Iterable[Any] = ()
@@ -223,9 +232,10 @@ class StepWatch:
             )
 
     def check_progress(self, pass_batches: int | None) -> None:
-        """Raises TrainingError if more than a full pass, and too many batches, led to no step.
+        """Raises TrainingError if the loop keeps consuming batches without making a step.
 
-        If the length of a pass is unknown, it warns instead.
+        The number of batches must exceed both one pass and `batches_per_step +
+        MAX_BATCHES_PER_STEP`. If the length of a pass is unknown, this method warns instead.
         """
         limit = self.batches_per_step + MAX_BATCHES_PER_STEP
         if pass_batches is None and self.num_pending == limit:

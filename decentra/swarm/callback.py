@@ -1,9 +1,15 @@
 """`decentra.SwarmCallback`, which connects a transformers or TRL `Trainer` to a run.
 
-A `Trainer` does not report a loss for every validation round if it selects its own best checkpoint,
-has several `eval_dataset`s, or makes only one step per round. It cannot resume in the middle of a
-streaming dataset. It also cannot load its own checkpoints into an MoE from `fetch_run`, but joining
-again loads the run's weights.
+The callback wraps a `Swarm`, whose networking runs in a separate process, the sidecar. "The run's
+weights" are the global model, as opposed to this peer's local weights. A synchronous run validates
+them in a few rounds to select its final model. "The recipe" is the built-in training script.
+
+Limitations:
+- A `Trainer` may miss validation rounds if it selects its own best checkpoint, has several
+  `eval_dataset`s, or makes only one step per round.
+- A `Trainer` cannot resume in the middle of a streaming dataset.
+- A `Trainer` cannot load its own checkpoints into an MoE from `fetch_run`. Joining again loads the
+  run's weights instead.
 """
 
 from __future__ import annotations
@@ -108,8 +114,8 @@ class SwarmCallback(TrainerCallback):
     def train(self, trainer: Trainer, **arguments: Any) -> Any:
         """Calls `trainer.train`, and calls it again whenever this peer must resume at another step.
 
-        This happens in a synchronous run after the peer was excused, the run was rolled back, or
-        the sidecar was restarted.
+        This happens in a synchronous run after a rollback, after a restart of the sidecar, or when
+        the run has continued without this peer (`decentra excuse`).
 
         Args:
             trainer: A `Trainer` that has this callback.
@@ -161,7 +167,7 @@ class SwarmCallback(TrainerCallback):
         self._first_step = None
         if self.swarm.is_sync and options["total_steps"] and not self.swarm.is_over:
             self._first_step = self.swarm.next_step
-            step = self._first_step % state.max_steps  # `decentra resume` adds a budget
+            step = self._first_step % state.max_steps  # `decentra resume` repeats the schedule
             try:
                 resume_rows(step, args, state, loader, self.swarm.seed)
             except ConfigError:
@@ -183,7 +189,7 @@ class SwarmCallback(TrainerCallback):
         assert swarm is not None
         if getattr(kwargs["optimizer"], "step_was_skipped", False):  # the step hook did not run
             swarm.skip_step()
-        self._check_step(swarm)  # after its last step, the trainer would exit without this check
+        self._check_step(swarm)  # `on_step_begin` is not called again after the last step
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over
         if length_of(kwargs["train_dataloader"]) is not None:  # a stream has no epochs
@@ -237,7 +243,7 @@ class SwarmCallback(TrainerCallback):
         is_own = args.eval_strategy != "no" and self._evaluated_weights is None
         if "eval_loss" in metrics and not is_own:
             if self._evaluated_weights not in ("newest", "last"):
-                return  # this may be the base model's loss
+                return  # the loss may be from the base model instead of the run's weights
             del metrics["eval_loss"]  # `on_evaluate` reports it as the held-out loss
         if self.swarm is not None:
             self.swarm.log(metrics)
@@ -271,7 +277,7 @@ class SwarmCallback(TrainerCallback):
     def _prepare_evaluation(
         self, swarm: TrainerSwarm, model: Model, args: TrainingArguments
     ) -> None:
-        """Swaps in the weights to evaluate until `on_evaluate`, unless the run is over."""
+        """Swaps in the weights to evaluate, unless the run is over. `on_evaluate` undoes this."""
         lacks_initial_loss = swarm.evaluations.initial_loss is None and not self._has_tried_base
         can_show_base = hasattr(model, "disable_adapter") and self.evaluator is None
         can_show_base &= args.eval_strategy == "no"  # keep the script's own loss curve intact

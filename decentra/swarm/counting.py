@@ -1,4 +1,9 @@
-"""Counts a trainer's steps and tokens. Sync runs weight deltas by steps, async runs by tokens."""
+"""Counts a trainer's optimizer steps and tokens.
+
+The counts determine the weight of a peer's delta in the average. Synchronous runs weight by steps,
+and asynchronous runs by tokens. A step overflows if its fp16 gradients are not finite. `GradScaler`
+skips such a step, so it is not counted as training.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-# Each overflow halves the loss scale, which starts at 2**16. Once the scale is far below 1,
-# reducing it further does not help.
+# A peer pauses after this many consecutive overflows. Each one halves the loss scale, which starts
+# at 2**16. By then the scale is far below 1, and reducing it further would not help.
 MAX_SKIPPED_STEPS = 32
 
 

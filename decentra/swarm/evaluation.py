@@ -1,4 +1,10 @@
-"""Schedules a trainer's evaluations of the run's shared weights, and records the losses."""
+"""Schedules a trainer's evaluations of the run's shared weights, and records the losses.
+
+Between rounds, a peer's local weights differ from the run's weights (the global model). To evaluate
+the global model, the trainer swaps its weights in temporarily. It gets them from the sidecar, the
+networking process next to the trainer. The held-out loss is measured on the peer's validation data.
+The general-text loss is measured on a few fixed passages, and indicates catastrophic forgetting.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +17,13 @@ from decentra.swarm.figures import PeerFigures
 from decentra.swarm.session import SidecarSession
 
 MIN_INTERVAL_S = 1.0
-# The fraction of time spent on evaluation early in a run. Including the additional evaluations of
-# the base model and the final model, the total stays within 10 % for ten or more evaluations.
+# The target fraction of wall-clock time for evaluation, early and late in a run. The early value
+# leaves room for evaluating the base model and the final model: with ten or more periodic
+# evaluations, the total stays within 10 %.
 EARLY_TIME_SHARE = 0.08
 LATE_TIME_SHARE = 0.02
-# The interval implied by `LATE_TIME_SHARE` is capped at this fraction of the elapsed time.
+# The interval between evaluations grows from its early to its late value. While it grows, it equals
+# this fraction of the time since the first evaluation.
 MAX_INTERVAL_PER_AGE = 0.05
 
 
@@ -65,7 +73,7 @@ class HeldOutLosses:
         return session.channel.ranks.is_true_on_any(is_due)
 
     def evaluate(self, measure_loss: Callable[[], float]) -> None:
-        """Implements `Swarm.evaluate`."""
+        """Calls `measure_loss` on the run's weights if an evaluation is due or training is over."""
         if self._session.has_last_weights:
             self.loss = float(measure_loss())
         elif self.is_due:

@@ -1,4 +1,9 @@
-"""Collects the metrics that a trainer reports, and clamps them to the protocol's limits."""
+"""Collects the metrics that a trainer reports, and clamps them to the protocol's limits.
+
+The trainer includes them in its progress reports, and `decentra status` displays them. This module
+also tracks the trend of the training and held-out (validation) losses, so that a diverging run can
+be flagged.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +31,10 @@ class PeerFigures:
 
     Attributes:
         loss: The most recent training loss.
-        expert_tokens: The total number of tokens routed to each expert. If empty, every expert is
-            credited with all tokens.
-        stats: The row counts, epochs, logged metrics and losses on general text.
+        expert_tokens: The total number of tokens routed to each MoE expert. If empty, every expert
+            is credited with all tokens.
+        stats: The dataset sizes, epochs, logged metrics, and the general-text losses that measure
+            catastrophic forgetting.
         public_rows: The counts of rows read and skipped in the run's public dataset.
     """
 
@@ -45,7 +51,7 @@ class PeerFigures:
         self.stats = replace(self.stats, **bounded)
 
     def log(self, metrics: Mapping[str, SupportsFloat], step: int, round_number: int) -> None:
-        """Implements `Swarm.log`."""
+        """Records the metrics passed to `Swarm.log`. The metric "loss" also updates the trend."""
         others = dict(metrics)
         if "loss" in others:
             self.loss = float(others.pop("loss"))
@@ -59,7 +65,7 @@ class PeerFigures:
         self._report_rise()
 
     def forget_losses(self) -> None:
-        """Clears the losses and their trends. Called when the run discards the measured weights."""
+        """Clears the losses and their trends, for example after a rollback to an earlier round."""
         self.loss = None
         self.stats = self.stats.without_losses()
         self._training = LossTrend()

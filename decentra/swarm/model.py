@@ -1,4 +1,16 @@
-"""Performs the sidecar's requests on a trainer's model. It never waits or sends messages."""
+"""Copies weights into and out of the user's model when the sidecar requests it.
+
+The sidecar is the networking process next to the trainer. `session` receives its requests and calls
+this module, which never waits for the sidecar or sends messages to it.
+
+Terms:
+- Role: a tensor is shared (averaged across peers), frozen (not trained) or personal (local to one
+  peer and never sent).
+- Fragment: a group of shared tensors that is synchronised as a unit.
+- Transfer: one operation on a fragment's weights, such as "snapshot" (copy them out), "load"
+  (overwrite them) or "shift" (add a vector to them).
+- Exchange: a set of transfers between two optimizer steps.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +38,7 @@ class TrainerModel(SharedModel):
         model: The user's model.
         roles: The tensor roles (shared, frozen or personal) derived from the local model.
         optimizers: The optimizers that were passed to `Swarm`.
-        is_private: See `RunTensors`.
+        is_private: Whether the training loop uses differential privacy.
 
     Attributes:
         writes: Detects `load_state_dict` calls and writes between steps. Active after `join`.
@@ -56,8 +68,8 @@ class TrainerModel(SharedModel):
     def describe(self) -> ModelDescription:
         """Returns the model description that the sidecar checks against the run.
 
-        The result is cached for restarts of the sidecar, because the set of trainable experts may
-        have changed by then.
+        The result is cached. A restarted sidecar must receive the original description, even if the
+        set of trainable MoE experts has changed since.
         """
         if self._description is None:
             self._description = describe_tensors(self.model, self._roles)
@@ -89,8 +101,8 @@ class TrainerModel(SharedModel):
         """Checks that the shared tensors can be exchanged, and then performs the transfers.
 
         Raises:
-            ConfigError: `RunTensors.check_shared` or `WriteWatch.check_loads` failed. Nothing is
-                transferred in that case.
+            ConfigError: A shared tensor cannot be averaged safely, or `load_state_dict` has
+                overwritten shared parameters. Nothing is transferred in that case.
         """
         if not transfers:
             return
@@ -109,7 +121,7 @@ class TrainerModel(SharedModel):
     def _forget_curvature(self) -> None:
         """Clears the history of any L-BFGS optimizer.
 
-        L-BFGS would otherwise attribute the gradient change from an exchange to its own last step.
+        An exchange changes the weights, which would corrupt the curvature estimate of L-BFGS.
         """
         for optimizer in self.optimizers:
             if isinstance(optimizer, LBFGS):

@@ -1,4 +1,7 @@
-"""Validates the optimizers that are passed to `Swarm`, and registers optimizer step hooks."""
+"""Validates the optimizers that are passed to `Swarm`, and registers optimizer step hooks.
+
+`Swarm` uses the hooks to count steps, and to apply the run's updates between two steps.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Records how many batches each step has consumed, so that a sync run can resume at that step."""
+"""Records how many batches each step has consumed, so that a sync run can resume at that step.
+
+A synchronous (sync) run divides each peer's steps among its rounds. After a restart or a rollback,
+the peer must continue at the first step of the current round, with that step's data. The position
+of a step is the number of batches consumed before it. It is recorded because it cannot always be
+computed: warm-up phases and fp16 overflows consume batches without making a step.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +66,7 @@ def declared_position(
     if epoch_batches and steps_per_epoch:
         num_epochs, num_steps = divmod(step, steps_per_epoch)
         return num_epochs * epoch_batches + num_steps * batches_per_step
-    problem = f"the run resumes at this peer's step {step}, of which this machine has no record"
+    problem = f"the run resumes at this peer's step {step}, but no data position is saved for it"
     if epoch_batches is None and batches_per_step > 1:
         warnings.warn(
             f"{problem}. The computed position is correct only if each epoch has a multiple of "

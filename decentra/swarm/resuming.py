@@ -1,4 +1,10 @@
-"""Fast-forwards a `Trainer`'s data and learning rate to the step where a sync run resumes."""
+"""Fast-forwards a `Trainer`'s data and learning rate to the step where a sync run resumes.
+
+A synchronous (sync) run divides each peer's steps among its rounds, so the current round determines
+the peer's next step. A restarted transformers `Trainer` must continue at that step, even if it has
+no checkpoint or a checkpoint from another step. `SwarmCallback` calls this module when training
+begins.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +23,15 @@ from decentra.swarm.batches import begin_epoch, sampler_owner, takes_generator
 
 
 class ResumedSampler(Sampler[int]):
-    """Wraps a sampler so that it starts at a given epoch and row.
+    """Wraps a sampler so that it starts at a given epoch and example.
 
     The epoch numbers that the `Trainer` passes to `set_epoch` are used only to detect a new epoch.
 
     Args:
         sampler: The sampler to wrap.
-        seed: The seed for `begin_epoch`.
+        seed: The shuffling seed, which makes the order of each epoch reproducible.
         first_epoch: The epoch to start in.
-        num_skipped_rows: The number of rows to skip in that epoch.
+        num_skipped_rows: The number of examples to skip in that epoch.
     """
 
     def __init__(self, sampler: Any, seed: int, first_epoch: int, num_skipped_rows: int) -> None:
@@ -52,7 +58,7 @@ class ResumedSampler(Sampler[int]):
 def resume_rows(
     step: int, args: TrainingArguments, state: TrainerState, loader: Any, seed: int
 ) -> None:
-    """Makes a `Trainer`'s loader start at the rows of `step`. Call it before the first batch.
+    """Makes a `Trainer`'s loader start at the data of `step`. Call it before the first batch.
 
     Args:
         step: The number of this peer's steps that the run has already completed.

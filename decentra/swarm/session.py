@@ -1,8 +1,11 @@
-"""The trainer's side of the protocol with its sidecar, the process that handles networking.
+"""The trainer's side of the protocol with its sidecar.
 
-`ipc.messages` defines the protocol. This code runs in the training loop's thread, between optimizer
-steps. Event handlers only update the state and never block. `_wait` keeps receiving events until
-the state allows the next step.
+The sidecar is the networking process next to the trainer. It asks the trainer to copy weights out
+of the model or to apply updates, one fragment (a group of parameters) at a time. It also decides
+when the trainer may make its next step. `ipc.messages` defines the messages.
+
+This code runs in the training loop's thread, between optimizer steps. Event handlers only update
+the state and never block. `_wait` keeps receiving events until the next step is allowed.
 """
 
 from __future__ import annotations
@@ -40,13 +43,13 @@ class _Conversation:
     """The protocol state for one sidecar process. It is reset when the sidecar restarts.
 
     Attributes:
-        is_training: Whether `StartTraining` has arrived.
-        is_on_hold: True between `HoldSteps` and `ReleaseSteps`.
-        step_limit: The limit from the latest `StepLimit` message.
-        evaluation: The evaluation request whose weights are currently in the model.
-        final_fragments: The fragments listed in `FinalWeights`, once it has arrived.
+        is_training: Whether the sidecar has loaded the run's weights and allowed training to start.
+        is_on_hold: Whether the sidecar has paused training, from `HoldSteps` until `ReleaseSteps`.
+        step_limit: The trainer blocks when it reaches this step count. None means no limit.
+        evaluation: The pending evaluation request, once its weights have been swapped in.
+        final_fragments: The fragments with final weights, or None until the sidecar lists them.
         reported_at: The `time.monotonic` time of the last periodic report.
-        memory_due_at: The earliest `time.monotonic` time for the next `SpareMemory` message.
+        memory_due_at: The earliest `time.monotonic` time for the next report of free memory.
     """
 
     is_training: bool = False
@@ -71,18 +74,19 @@ class SidecarSession:
         make_report: Returns a report with the trainer's current totals.
 
     Attributes:
-        seed: The peer's seed, from `StartTraining`.
-        state_dir: The peer's state directory, from `StartTraining`.
-        pace: The latest `Pace` message, with the run's progress.
-        metrics: The values from the latest `RunMetrics` message.
+        seed: The peer's shuffling seed. Set when training starts.
+        state_dir: The peer's state directory. Set when training starts.
+        pace: The run's progress and this trainer's position in the run.
+        metrics: The latest metrics from the sidecar, such as the numbers of rounds and peers.
         evaluated_round: The round of the weights that `run_weights` most recently swapped in.
         evaluated_weights: The hash of those weights.
         time_sheet: The breakdown of training time by activity.
         cursor: The position in the run's public dataset, or None if the trainer does not read it.
-        stage_plans: The plans from `messages.RunStages`, or None until that message arrives.
+        stage_plans: The encoded settings of the run's later stages (phases with their own length,
+            learning rate and dataset), or None until the sidecar sends them.
         stop_request: Set this from any thread or signal handler to end training.
         stop: The stop request, once all ranks have received it.
-        end_reason: The reason why the run is ending, from `Pace`. Once it is set, the loop can
+        end_reason: The reason why the run is ending. Once it is set, the loop can
             still evaluate, and the next `wait_for_step` finishes the session.
         ending: The `SidecarEnded` message that ended the session, or None while it is active.
         on_weights_discarded: Called when the losses measured so far become invalid.
@@ -119,7 +123,7 @@ class SidecarSession:
 
     @property
     def final_fragments(self) -> tuple[FragmentId, ...]:
-        """The fragments for which the run's final weights are available after a normal end."""
+        """The fragments that have final weights. Empty unless training has ended normally."""
         if self.ending is None or not self.ending.result:
             return ()
         return self._conversation.final_fragments or ()
@@ -234,7 +238,7 @@ class SidecarSession:
         self._model.exchange(dict.fromkeys(self.final_fragments, "load"), self.channel.ranks)
 
     def close(self, timeout_s: float | None) -> None:
-        """Ends the session, and waits for the sidecar as `SidecarProcess.close` does."""
+        """Ends the session, and waits up to `timeout_s` for the sidecar to exit."""
         if self.ending is None:
             self.ending = messages.SidecarEnded(reason="")
         self.time_sheet.stop()
@@ -363,7 +367,7 @@ class SidecarSession:
         if self._wants_evaluation:
             self._model.exchange(dict.fromkeys(request.fragments, "swap"), self.channel.ranks)
             self._conversation.evaluation = request
-        else:  # the trainer has stopped waiting for it
+        else:  # the trainer no longer wants to evaluate
             self._answer(request.number)
 
     # Sending.

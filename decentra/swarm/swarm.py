@@ -1,4 +1,15 @@
-"""`decentra.Swarm`, which connects any PyTorch training loop to a run."""
+"""`decentra.Swarm`, which connects any PyTorch training loop to a run.
+
+Terms:
+- Sidecar: the networking process next to the trainer.
+- Shared tensors are averaged across peers. Personal tensors stay local to one peer.
+- The run's weights: the global model, as opposed to this peer's local weights.
+- Exchange: copying weights out of the model for a delta, or applying an update to the model.
+- Budget: the length of the run, in epochs, rounds or tokens.
+- Slice: one peer's local steps for one round of a synchronous run.
+- Rollback: the organiser resets the run to an earlier round.
+- Step offset: `Swarm.next_step` minus the number of steps made in this process.
+"""
 
 from __future__ import annotations
 
@@ -276,7 +287,7 @@ class Swarm:
 
     @property
     def result(self) -> dict[str, Any]:
-        """This peer's contribution and the hashes of its weights. Empty until a normal end."""
+        """This peer's contribution and weight hashes. Empty unless training has ended normally."""
         ending = self._session.ending
         return {} if ending is None else ending.result
 
@@ -310,13 +321,13 @@ class Swarm:
     def progress(self) -> float:
         """The completed fraction of the run's training budget, for use in learning rate schedules.
 
-        If the budget is in epochs, the fraction is computed from this peer's own steps. If the run
-        has no budget, it is 0.
+        If the budget is in epochs, the fraction is computed from this peer's own steps. It is 0 for
+        a run of unlimited length.
         """
         pace = self._session.pace
         if self._sliced_steps is None:
             return pace.clock.progress or 0.0
-        # Each `decentra resume` adds another budget.
+        # Each `decentra resume` extends the run by its original length, and restarts the progress.
         num_spent_budgets = (pace.slice_start or 0) // self._sliced_steps
         return min(1.0, self._next_step / self._sliced_steps - num_spent_budgets)
 
@@ -419,8 +430,9 @@ class Swarm:
         Afterwards, the model holds the run's final weights. If it does not, a warning explains why.
 
         Raises:
-            ConfigError: The loop made no step, loaded a checkpoint, or skipped completed epochs
-                that `batches` also skips after a restart. A sync run keeps waiting for this peer.
+            ConfigError: The loop made no step or loaded a checkpoint. Also raised if, after a
+                restart, both the script and `batches` skipped the completed epochs. A sync run
+                keeps waiting for this peer.
             TrainingError: This peer's steps produced non-finite values, but other peers' did not.
         """
         session = self._session
@@ -474,7 +486,7 @@ class Swarm:
         """Yields the batches of `loader`, for one or more epochs.
 
         This method does not end steps. Only `optimizer.step()` or `Swarm.step` does. If some
-        batches lead to no step, for example in a warm-up, iteration continues with an extra pass
+        batches lead to no step, for example in a warm-up, iteration continues into an extra epoch
         until the planned number of steps is reached.
 
         In a sync run, each step records the number of batches yielded so far in the peer's state
@@ -498,7 +510,7 @@ class Swarm:
 
         Raises:
             ConfigError: The loader is empty, an earlier call has used all of the run's rounds, or
-                the position at which the run resumes cannot be reached in the loader.
+                the loader cannot seek to the resume position.
             TrainingError: The loop makes no steps, so iteration would never end.
         """
         self._check_loader(loader, num_steps, batches_per_step)
@@ -517,7 +529,7 @@ class Swarm:
         watch = self._step_watch = StepWatch(batches_per_step, num_pending)
         cursor = self._batch_cursor if self._session.is_sync else BatchCursor()
         if self._sliced_steps is not None and not self.is_over:
-            # The name keeps a script with different step counts from reading these records.
+            # The file name includes the step counts, so changing them invalidates the records.
             name = f"{self._sliced_steps}-steps-of-{batches_per_step}"
             state_dir = Path(self._session.state_dir)
             self._positions = PositionFile(state_dir, name, self._session.channel.ranks)
@@ -619,7 +631,7 @@ class Swarm:
 
     @property
     def _sliced_steps(self) -> int | None:
-        """The steps that a sync run divides among its rounds, or None if async or unknown."""
+        """This peer's total number of steps in a sync run, or None if async or unknown."""
         epochs = self._session.pace.budget_epochs
         if epochs is None:
             return None
@@ -672,7 +684,7 @@ class Swarm:
         *,
         repeats: bool,
     ) -> Iterator[Batch]:
-        """Yields batches from `next_step` on: one pass, or until training ends if `repeats`."""
+        """Yields batches from `next_step` for one epoch, or until training ends if `repeats`."""
         cursor.open(loader)
         seed = None
         # With Opacus, the sampled batches must stay secret, so the sampler is not seeded.
@@ -721,7 +733,7 @@ class Swarm:
         """Moves the cursor to the position of `next_step`, computing it if there is no record."""
         step = self._next_step
         notice = ""
-        if self._sliced_steps and not repeats:  # the loop's epochs span exactly one budget
+        if self._sliced_steps and not repeats:  # the epoch count restarts after `decentra resume`
             step %= self._sliced_steps
             notice = f". {EPOCHS_ADVICE}"
         position = self._positions.read(self._next_step) if self._positions and step else None
@@ -773,7 +785,7 @@ class Swarm:
     def _wait_for_slice(self) -> None:
         """Blocks until the next step is allowed, in a sync run only.
 
-        The sidecar may have withdrawn its permission while the trainer was serving other requests.
+        The sidecar may have lowered the step limit, for example during an evaluation.
         """
         if self._sliced_steps is not None:
             self._wait_for_step()
@@ -831,7 +843,7 @@ class Swarm:
         self._counter.count_step(session.channel.ranks.num_ranks, num_tokens)
         cursor = self._batch_cursor
         if self._positions is not None and cursor.step_offset == session.pace.step_offset:
-            # Record the position before the step can be sent.
+            # Record the position before this step's changes can be sent in a delta.
             self._positions.write(self._next_step, cursor.position)
         if self._step_watch is not None:
             self._step_watch.end_step(is_sync=session.is_sync)
@@ -892,7 +904,7 @@ class Swarm:
                 f"the run's final weights overwrite these changes. {STEP_ADVICE}. Make any other "
                 "changes after the with block"
             )
-        # Otherwise, a sync run would complete all its rounds without any step from this peer.
+        # Without this error, a sync run would finish with no contribution from this peer.
         is_awaited = self._waits_for_others and self._sliced_steps is not None
         if lacks_steps and is_awaited and not self._next_step:
             raise ConfigError(f"the loop has ended without a step. {NO_BATCHES_ADVICE}")

@@ -1,8 +1,11 @@
 """Applies the run's tensor roles (shared, frozen or personal) to a trainer's model.
 
+Shared tensors are averaged across peers, frozen tensors are not trained, and personal tensors stay
+local to one peer. An exchange copies shared tensors out of or into the model between two steps.
+
 The model exported by `decentra pull` should compute the same function as this model, except for
-personal tensors. If a tensor breaks that guarantee, the user gets a warning or an error with a
-remedy in the same round.
+personal tensors. If training modifies a tensor in a way that would make the two models differ, this
+module warns or raises an error in the same round, and suggests a fix.
 
 Limitations:
 
@@ -47,8 +50,10 @@ class RunTensors:
     Args:
         model: The model, before any of the run's values are loaded into it.
         roles: The roles derived from the local model.
-        layout: The run's layout.
-        is_private: Whether the loop uses differential privacy, whose noise does not cover buffers.
+        layout: The run's tensor names and shapes, grouped into fragments (units of
+            synchronisation).
+        is_private: Whether the loop uses differential privacy. No noise is added to buffers, so
+            training must not modify shared buffers in that case.
 
     Attributes:
         roles: The roles that apply in this run.
@@ -79,7 +84,7 @@ class RunTensors:
         self._is_private = is_private
         self._has_begun = False
 
-    # On entry.
+    # Joining the run.
 
     def announce_buffers(self) -> None:
         """Prints the buffers that may be sent to other peers. Call it before any wait or step."""
@@ -131,7 +136,7 @@ class RunTensors:
                 "keep local values, such as class weights, list them in Swarm(..., personal=[...])"
             )
 
-    # Around each exchange.
+    # Checks before and after each exchange.
 
     def check_shared(self) -> None:
         """Raises ConfigError if a shared tensor cannot be exchanged safely in its current state."""

@@ -1,4 +1,9 @@
-"""Breaks a trainer's wall-clock time down by activity."""
+"""Breaks a trainer's wall-clock time down by activity.
+
+The activities are training steps (`steps_s`), data loading (`rows_s`), exchanging weights
+(`updates_s`), evaluation (`evaluation_s`) and waiting for other peers (`peers_s`). The trainer
+includes the totals in its progress reports.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""An internal subclass of `Swarm` with extra features for `SwarmCallback` and the recipe."""
+"""An internal subclass of `Swarm` with extra features for `SwarmCallback` and the recipe.
+
+Terms:
+- Recipe: the built-in training script, which `decentra join` runs.
+- Row: one example of a dataset.
+- Shard: a range of rows of the run's public dataset. The host assigns shards to peers.
+- Slice: one peer's local steps for one round of a synchronous (sync) run.
+- Stage: a phase of a run with its own length, learning rate and dataset.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +29,14 @@ class TrainerSwarm(Swarm):
 
     Args:
         *args: Positional arguments for `Swarm`.
-        steps_per_epoch: The number of steps in one pass over this peer's rows. It is an alternative
-            to `total_steps`, in which case the run's budget sets the number of passes.
+        steps_per_epoch: The number of steps per epoch, as an alternative to `total_steps`. The run
+            then determines the number of epochs.
         num_rows: The number of rows in this peer's dataset.
         prompt_format: The format of those rows, which `decentra generate` uses for its prompts.
         wait_for_others: Whether to wait for slower peers at the end, so that all peers finish with
             the same model. If False, the peer leaves as soon as its last steps are delivered. In a
-            sync run it then delivers only complete slices (a round's local steps). Before the first
-            round it delivers nothing, so that it can be used to test a machine.
+            sync run, it then uploads only completed rounds. If it stops before the first round, it
+            uploads nothing, which is useful for testing a machine.
         max_held_experts: The maximum number of experts that this peer trains, including any that it
             takes over from other peers. Default: no limit.
         **options: Keyword arguments for `Swarm`.
@@ -64,7 +72,7 @@ class TrainerSwarm(Swarm):
 
     @property
     def is_inside_slice(self) -> bool:
-        """Whether this peer is partway through a round's steps, which leaving would discard."""
+        """Whether this peer is partway through a round. Leaving now would discard its steps."""
         return self._session.pace.slice_start not in (None, self.next_step)
 
     @property
@@ -86,18 +94,18 @@ class TrainerSwarm(Swarm):
         return self._session.make_error()
 
     def describe_progress(self) -> str:
-        """Returns a progress bar with the remaining time, or "" if the run has no budget."""
+        """Returns a progress bar with the remaining time, or "" if the run is unlimited."""
         clock = self._session.pace.clock
         return format_bar(clock.progress, clock.time_left_s)
 
     @property
     def stage_plans(self) -> tuple[bytes, ...] | None:
-        """The encoded plans of later stages in a run with a public dataset; None until received."""
+        """The encoded settings of later stages, or None until received. Needs a public dataset."""
         return self._session.stage_plans
 
     @property
     def stage_lr_factor(self) -> float | None:
-        """The current learning rate divided by the manifest's, or None in the first stage."""
+        """The learning rate relative to the run's original setting, or None in the first stage."""
         return self._session.pace.stage_lr_factor
 
     def wait_for_shard(
@@ -113,8 +121,8 @@ class TrainerSwarm(Swarm):
             is_outdated: Returns whether the run has switched to another dataset.
 
         Returns:
-            The result of `ShardCursor.unread`. It is empty only if training is over or the run has
-            switched datasets.
+            The unread rows of each assigned shard, keyed by shard number. The result is empty only
+            if training is over or the run has switched datasets.
         """
         self._session.cursor = cursor
         if unread := cursor.unread():

@@ -1,8 +1,13 @@
-"""Warns if an optimizer keeps its own copy of the weights, which exchanges do not update.
+"""Warns if an optimizer keeps its own copy of the weights.
 
-The check compares samples of a few parameters with the optimizer's tensors for those parameters. It
-misses copies that are scaled, shifted, quantised or concatenated, copies that a wrapper stores
-outside `state` and `param_groups`, and copies created after the monitored steps.
+`Swarm` applies each round's update to the model's parameters in place. Some optimizers, such as
+Lookahead, recompute the parameters from an internal copy, which undoes the update.
+
+To detect a copy, this module samples a few parameters and compares them with the optimizer's
+tensors. It misses:
+- Copies that are scaled, shifted, quantised or concatenated.
+- Copies that a wrapper stores outside `state` and `param_groups`.
+- Copies that are created after the first round or after `MAX_WATCHED_STEPS` steps.
 
 Shapes: K sampled values.
 """
@@ -24,14 +29,14 @@ from decentra.models.sharing.shared import SharedTensor
 
 NUM_SAMPLED_PARAMETERS = 4
 NUM_SAMPLED_VALUES = 64
-MAX_WATCHED_STEPS = 32  # in the first round; Lookahead creates its copy after five or six steps
+MAX_WATCHED_STEPS = 32  # enough for Lookahead, which creates its copy after five or six steps
 
 
 class WeightCopyWatch:
     """Compares the optimizers' tensors with the weights during the first steps.
 
     Args:
-        shared: The model's shared tensors, before the run's values are loaded into them.
+        shared: The tensors that are averaged across peers, before the run's weights are loaded.
         optimizers: The optimizers that were passed to `Swarm`.
 
     Attributes:

@@ -1,4 +1,10 @@
-"""Detects writes to the weights that are not part of a step. It never modifies the weights."""
+"""Detects modifications of the weights outside of training steps.
+
+`Swarm` sends changes of the shared tensors (those averaged across peers) to the run as training
+progress. Loading a checkpoint during training would therefore undo the other peers' work, and
+changes after the last step would be lost. This module lets `Swarm` report both mistakes. It never
+modifies the weights.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +24,7 @@ from decentra.models.sharing.changes import ChangeWatch, some_of_each_row
 from decentra.models.sharing.shared import SharedTensor
 from decentra.swarm.hooks import hidden_hooks
 
-# The size of the sample that is taken after every step.
+# After every step, this many parameters are sampled, with this many values from each.
 NUM_SAMPLED_PARAMETERS = 4
 NUM_SAMPLED_VALUES = 64
 
@@ -26,8 +32,7 @@ NUM_SAMPLED_VALUES = 64
 class WriteWatch:
     """Records calls of `load_state_dict`, and compares samples of the weights between steps.
 
-    A changed sample proves that the weights were modified, but an unchanged sample does not rule
-    that out.
+    Only a few values are compared, so some modifications go undetected.
 
     Args:
         shared: The model's shared tensors.
@@ -61,8 +66,8 @@ class WriteWatch:
     def check_loads(self) -> None:
         """Raises ConfigError if `load_state_dict` has overwritten trainable shared parameters.
 
-        The hook itself does not raise, because a `Trainer` loads its best checkpoint before it
-        notifies its callbacks that training has ended.
+        The load hook only records the call. Raising there would break a transformers `Trainer`,
+        which loads its best checkpoint before it notifies its callbacks that training has ended.
         """
         if self._loaded:
             names = describe_names(sorted(self._loaded), self._shared)
@@ -76,7 +81,8 @@ class WriteWatch:
     def sample_after_step(self, *, is_last: bool) -> None:
         """Samples a few parameters, or all dense tensors and buffers after the run's last step.
 
-        The larger sample is needed because any write after the last step would be lost.
+        The run's final weights overwrite any change made after the last step. The larger sample
+        makes it more likely that such a change is detected and reported.
         """
         if is_last:
             modules = (DENSE, BUFFERS)
@@ -87,7 +93,7 @@ class WriteWatch:
 
 
 def _parameters_loaded_by(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
-    """Yields a module's own parameters, and those of its scripted children, which take no hooks."""
+    """Yields the parameters of a module and its TorchScript children, which cannot have hooks."""
     if isinstance(module, torch.jit.ScriptModule):
         return
     yield from module.named_parameters(recurse=False)
