@@ -1,4 +1,9 @@
-"""Evaluates the shared model on a peer's held-out rows, and measures forgetting on general text."""
+"""Evaluates the shared model on a peer's held-out rows, and measures forgetting on general text.
+
+The shared model is the run's global model, and the held-out rows are the peer's validation set.
+Catastrophic forgetting is measured as the increase in loss on three fixed passages, relative to the
+base model.
+"""
 
 from __future__ import annotations
 
@@ -64,8 +69,8 @@ def make_evaluator(trainer: SFTTrainer, manifest: Manifest, plan: DevicePlan | N
 
     Args:
         trainer: The trainer, whose `eval_dataset` contains the held-out rows.
-        manifest: The manifest of the run.
-        plan: The device plan with which the model was loaded, if known.
+        manifest: The run's immutable configuration.
+        plan: The device and precision settings used to load the model, if known.
     """
     held_out: Any = trainer.eval_dataset
     num_held_out_rows = len(held_out or ())

@@ -1,5 +1,8 @@
 """Reports the number of tokens routed to each expert of an MoE, and the number of idle experts.
 
+The token counts determine the weight of this peer's delta for each expert. Idle experts receive
+very few tokens, which indicates poor load balancing in the router.
+
 Shapes: L layers, E experts.
 """
 

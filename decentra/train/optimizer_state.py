@@ -1,8 +1,9 @@
 """Saves and restores Adam's moments and the loss scale across restarts of a peer.
 
-Without its moments, Adam takes full-size steps again even if the peer has nearly converged, which
-makes the model forget the data of smaller peers. The moments do not have to match the exact
-weights, so they are also restored after the peer was excused or the run was rolled back.
+A freshly initialised Adam takes full-size steps, even if the peer has nearly converged. These steps
+pull the shared model towards this peer's data, and it forgets the data of smaller peers. The
+moments remain useful when the weights have changed, so they are also restored after missed rounds
+or a rollback.
 
 Only rank 0 accesses the disk. The file contains unsharded tensors, so the number of ranks may
 change between restarts.
@@ -201,8 +202,8 @@ class OptimizerStateCallback(TrainerCallback):
     """Restores the optimizer state after joining, and saves it periodically and at the end.
 
     Args:
-        joining: The callback that joins the run. It must be registered before this one, because the
-            peer's experts are assigned only when it joins.
+        joining: The callback that joins the run. It must be registered before this one. Joining
+            assigns the peer's MoE experts, and so determines which parameters have moments.
         run_id: The run's id.
     """
 

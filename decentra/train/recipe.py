@@ -29,7 +29,7 @@ def make_trainer(
     """Returns a trainer whose `train` method joins the run and trains until the run ends.
 
     Args:
-        run: The run, from `fetch_run`.
+        run: Provides the model, tokenizer and training arguments. Returned by `fetch_run`.
         peer: This peer's data and device settings. `peer.sft` overrides the run's `SFTConfig`
             arguments.
         swarm_options: Keyword arguments for `decentra.Swarm`, or None to train without peers.
@@ -58,7 +58,7 @@ def make_trainer(
         stream = public.stream
 
     plan = run.plan(
-        rows if peer.data else None,  # a stream may contain longer rows than its sample
+        rows if peer.data else None,  # a public dataset may have longer rows than its sample
         peer.sft,
         device=peer.device,
         bits=peer.bits,
@@ -69,7 +69,7 @@ def make_trainer(
         print_adoption_notice(run.manifest, plan)
 
     defaults: dict[str, Any] = {
-        "disable_tqdm": True,  # the progress bar's total would be `ENDLESS_STEPS`
+        "disable_tqdm": True,  # the total number of steps is unknown
         "do_eval": held_out is not None,
         "lr_scheduler_type": DEFAULT_SCHEDULER,
     }

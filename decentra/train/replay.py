@@ -1,9 +1,9 @@
 """Limits forgetting by keeping a fine-tuned model close to its base model on sampled text.
 
 Before training, a peer samples from the base model: answers to general questions, and continuations
-of short openings. Every third step then adds the KL divergence from the base model on one sample to
-the loss (self-generated replay, arXiv 2605.26097). The samples do not depend on any peer's data.
-They are cached in a file, because generating them is slow for a large model.
+of one-word prompts (`OPENINGS`). Every third step then adds the KL divergence from the base model
+on one sample to the loss (self-generated replay, arXiv 2605.26097). The samples do not depend on
+any peer's data. They are cached in a file, because generating them is slow for a large model.
 
 Shapes: T tokens in a sample, N generated tokens, V vocabulary size, K top tokens of the base model.
 """
@@ -41,8 +41,9 @@ if TYPE_CHECKING:
 PERIOD_STEPS = 3
 NUM_SAMPLED_TOKENS = 40
 NUM_KEPT_TOKENS = 64  # K; the remaining tokens are merged into one bucket
-MIN_PROBABILITY = 1e-6  # a floor for that bucket, as smaller values are fp32 rounding noise
-# Openings of prose in several languages and of code. The same number of questions is sampled.
+MIN_PROBABILITY = 1e-6  # minimum for the merged bucket; smaller values are fp32 rounding noise
+# One-word prompts for prose in several languages and for code. A chat model also answers an equal
+# number of general questions.
 OPENINGS = (
     *("The", "In", "When", "She", "He", "We", "It", "After", "One", "Many", "There", "Scientists"),
     *("Why", "If", "Last", "My", "Der", "Die", "La", "El", "Le", "Il", "def", "import"),
@@ -63,7 +64,7 @@ class Replay:
 
     Args:
         model: A causal language model. It must equal the base model when `sample` is first called.
-        encoder: The row encoder with the model's tokenizer.
+        encoder: Tokenizes the prompts in the same way as the training data.
         seed: The seed for sampling.
         folder: The directory that caches the samples across restarts. It must be specific to the
             base model and its precision.
@@ -163,7 +164,7 @@ class Replay:
     def _is_readable(self, prompt: Sequence[int]) -> bool:
         """Returns whether a prompt is non-empty, within the vocabulary, and short enough.
 
-        A sample must not exceed `max_length`, because the memory plan assumes that length.
+        A sample must not exceed `max_length`, because the memory estimate assumes that length.
         """
         encoder = self._encoder
         fits = encoder.max_length is None or len(prompt) + NUM_SAMPLED_TOKENS <= encoder.max_length

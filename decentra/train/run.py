@@ -1,4 +1,13 @@
-"""Provides a training script with a run's model, tokenizer, data and TRL arguments."""
+"""Provides a training script with a run's model, tokenizer, data and TRL arguments.
+
+`fetch_run` turns an invite into a `Run`, whose methods return the inputs of a TRL `SFTTrainer`.
+
+Terms:
+- Manifest: the run's immutable configuration.
+- Recipe: the built-in training script, which `decentra join` runs.
+- Row: one example of a dataset.
+- Device plan: the device, precision and micro-batch size chosen to fit this machine's memory.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +100,7 @@ class Run:
     invite: str = ""
     trust_tokenizer: bool = False
 
-    # ------------------------------------------------------------ the model
+    # ------------------------------------------------------------ Model
 
     @activity.step("loading the model")
     def model(
@@ -149,7 +158,7 @@ class Run:
                 fetch_in_subprocess(self.invite, "--weights")
             download_weights(self._source, max_weights_bytes(self.manifest))
 
-    # ------------------------------------------------------------ the tokenizer
+    # ------------------------------------------------------------ Tokenizer
 
     @activity.step("loading the tokenizer")
     def tokenizer(self) -> PreTrainedTokenizerBase:
@@ -196,7 +205,7 @@ class Run:
         tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
         return tokenizer
 
-    # ------------------------------------------------------------ the rows
+    # ------------------------------------------------------------ Data
 
     @activity.step("preparing the rows")
     def prepare_rows(
@@ -212,7 +221,7 @@ class Run:
         unless `assistant_only_loss` is False. For plain text, it is computed on all tokens.
 
         Args:
-            data: Files, directories, datasets from `save_to_disk`, or Hugging Face Hub names.
+            data: Files, directories, datasets from `save_to_disk`, or Hugging Face Hub IDs.
             overrides: This peer's `trl.SFTConfig` arguments, as in `arguments`.
             columns: The role of each column, for a table that is not in a recognised format.
             eval_data: Separate validation data, or `["none"]` to disable validation. If it is
@@ -241,7 +250,7 @@ class Run:
         vocab_size = self.manifest.model.size.vocab_size
         return make_encoder(self.tokenizer(), arguments, self.folder, vocab_size)
 
-    # ------------------------------------------------------------ the training arguments
+    # ------------------------------------------------------------ Training arguments
 
     def plan(
         self,
@@ -339,7 +348,8 @@ class Run:
         check_arguments(overrides)
         arguments = {**self._default_arguments(), **(self.manifest.sft or {}), **overrides}
         if self.manifest.stop.epochs is not None and _BATCH_SIZE not in overrides:
-            # Peers are weighted by their steps, so the step count must not depend on the devices.
+            # Peers are weighted by their step counts. Divide the batch among the ranks, so that a
+            # peer with more GPUs does not make fewer steps per epoch.
             arguments[_BATCH_SIZE] = math.ceil(self.manifest.batch_size / Ranks.connect().num_ranks)
         if "max_length" in overrides:  # `init` has already limited the run's `max_length`
             arguments = limit_length(load_model_config(self.folder), arguments, SFT_MAX_LENGTH)

@@ -1,6 +1,8 @@
 """Runs the built-in training script (the recipe) for `decentra join`.
 
-It prints progress to stderr, and shuts down gracefully on the first Ctrl-C.
+This module prints progress to stderr, and shuts down gracefully on the first Ctrl-C. A "swarm" is
+the `Swarm` object that connects the trainer to the run. Its networking runs in a separate process,
+the sidecar. Held-out rows are the peer's validation examples.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from decentra.train.run import fetch_run
 from decentra.train.trainer import SwarmTrainer
 
 MAX_SCORED_OWN_ROWS = 100
-PROGRESS_INTERVAL_S = 5.0  # below `activity.MAX_SILENCE_S`, with time for one more step
+PROGRESS_INTERVAL_S = 5.0  # leaves time for one more step within `activity.MAX_SILENCE_S`
 
 
 @dataclass(frozen=True)
@@ -74,7 +76,7 @@ class _SignalHandler:
     def _on_signal(self, number: int, _frame: object) -> None:
         if self.signal_name and number == signal.SIGTERM:
             return  # a rank receives SIGTERM from systemd, and again from its launcher
-        if self.signal_name or self.training is None:  # without a swarm there is nothing to save
+        if self.signal_name or self.training is None:  # no progress to save before joining
             interrupts.end()
         self.signal_name = interrupts.SIGNAL_NAMES[signal.Signals(number)]
         self.training.stop(self.signal_name)
@@ -203,7 +205,8 @@ def _train(trainer: SwarmTrainer) -> TrainerSwarm:
 def _evaluate_own_rows(trainer: SwarmTrainer, swarm: TrainerSwarm) -> float | None:
     """Returns the final model's loss on a sample of the training rows, if none are held out.
 
-    A peer with too few rows for a validation split is the most likely to get a poor fit.
+    A peer with too few rows for a validation split has little weight in the average, so the model
+    may underfit its data. This loss lets the user check for that.
     """
     if trainer.eval_dataset is not None or not swarm.has_last_weights:
         return None

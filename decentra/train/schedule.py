@@ -1,4 +1,10 @@
-"""The learning rate schedules of transformers, applied as a function of a run's progress."""
+"""The learning rate schedules of transformers, applied as a function of a run's progress.
+
+A peer does not always know its total number of steps in advance. The schedule therefore depends on
+progress, the completed fraction of the run. A run can have several stages (phases with their own
+length and learning rate). This module computes the curve of the first stage. In later stages, the
+caller supplies the multiplier.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +20,8 @@ from decentra.config.sections import InnerSpec
 from decentra.config.stages import DEFAULT_SCHEDULER, MIN_LR_FACTOR
 from decentra.errors import ConfigError
 
-# The nominal length of a run. Step counts in `lr_scheduler_kwargs` are relative to this length.
+# The transformers schedulers need a total number of steps, so progress from 0 to 1 is mapped to
+# this many virtual steps. Step counts in `lr_scheduler_kwargs` use the same scale.
 CURVE_STEPS = 10_000
 DEFAULT_INNER = InnerSpec()
 
@@ -25,7 +32,8 @@ class Schedule:
     Args:
         arguments: The `SFTConfig` arguments. `warmup_steps` is a fraction of the run if it is below
             1, and otherwise a number of this peer's steps.
-        inner: The run's inner optimizer settings, with the default decay's length and final value.
+        inner: The run's local optimizer settings. They set the length and the final value of the
+            decay in the default schedule.
 
     Raises:
         ConfigError: `lr_scheduler_type` is not a function of progress, or an argument is missing.
@@ -60,7 +68,7 @@ class Schedule:
         self._warmup_steps: float = max(1, warmup)
 
     def curve(self, progress: float) -> float:
-        """Returns the multiplier at a first-stage progress in [0, 1], ignoring warm-up steps."""
+        """Returns the first stage's multiplier at `progress`, without any step-based warm-up."""
         on_curve: float = self._curve(round(min(1.0, progress) * CURVE_STEPS))
         return max(MIN_LR_FACTOR, on_curve)
 
@@ -76,7 +84,7 @@ class Schedule:
         Args:
             num_steps: The number of steps that the peer has completed in the run.
             progress: The run's progress, from 0 to 1.
-            lr_factor: See `Swarm.lr_factor`.
+            lr_factor: An additional multiplier, set by `decentra rollback --lr-factor`.
             stage_lr_factor: The multiplier that replaces `curve` after the run's first stage.
         """
         warmup = min(1.0, (num_steps + 1) / self._warmup_steps)

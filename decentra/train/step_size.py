@@ -1,4 +1,9 @@
-"""Computes a peer's batch size and number of optimizer steps per epoch. No I/O."""
+"""Computes a peer's batch size and number of optimizer steps per epoch.
+
+A synchronous run divides each peer's steps evenly among its rounds. A peer with very few rows
+(training examples) may have fewer steps than the run has rounds. It then uses smaller batches, so
+that every round gets at least one step. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,8 @@ from dataclasses import dataclass
 
 from decentra.config.sections import StopSpec
 
-# A smaller dataset is repeated within each epoch, so that the model can learn from very few rows.
+# The minimum number of steps per epoch. A dataset that is too small for this is repeated within
+# each epoch, so that the model can learn from very few rows.
 MIN_EPOCH_STEPS = 15
 
 
@@ -30,10 +36,11 @@ class StepSize:
     def filling_slices(self, stop: StopSpec) -> StepSize:
         """Returns a `StepSize` with smaller batches if the peer has fewer steps than rounds.
 
-        A round without local steps is wasted, and the peer then does not help to bound a malicious
-        delta. The learning rate is scaled with the square root of the batch size, as is appropriate
-        for Adam (arXiv 2205.10287). A step needs at least one row per rank, so a run with very many
-        rounds can still have rounds without steps.
+        A peer without steps in a round contributes no delta. This also weakens clipping, which
+        detects a malicious delta by comparing it with the other peers' deltas. The learning rate is
+        scaled with the square root of the batch size, as is appropriate for Adam (arXiv
+        2205.10287). A step needs at least one row per rank, so a run with very many rounds can
+        still have rounds without steps.
         """
         if stop.epochs is None or stop.epochs * self.steps_per_epoch >= stop.num_slices:
             return self

@@ -1,9 +1,12 @@
 """A subclass of TRL's `SFTTrainer` that is driven by a run's progress.
 
-A regular `Trainer` counts its own steps towards a known total. In a run, the shared log determines
-the progress instead. This leads to three differences: the data is an infinite stream that starts at
-the peer's current position, the learning rate follows the run's progress, and training stops when
-the run ends.
+A regular `Trainer` counts its own steps towards a known total. In a run, progress is shared by all
+peers and reported by the host. This leads to three differences: the data is an infinite stream that
+starts at the peer's current position, the learning rate follows the run's progress, and training
+stops when the run ends.
+
+A row is one training example. The manifest is the run's immutable configuration. A slice is one
+peer's local steps for one round of a synchronous (sync) run.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ class SwarmTrainer(SFTTrainer):
 
     Args:
         run: The run that provides the model and the training arguments.
-        plan: The device plan that was used for the model and the arguments.
+        plan: The device, precision and micro-batch settings from `Run.plan`.
         stream: Yields the rows of a public dataset. If given, `train_dataset` is only a sample.
         prompt_format: The format of the rows. It is recorded in the run and with each saved model.
         swarm_options: Keyword arguments for `TrainerSwarm`. If None, the trainer runs standalone
@@ -121,7 +124,8 @@ class SwarmTrainer(SFTTrainer):
         _check_same_rows(self.train_dataset, self.eval_dataset)
         _train_in_fp32(self.model)
         if self.args.world_size > 1 and not self.manifest.is_adapter:
-            # DDP and FSDP2 record all shapes before this peer's experts are assigned.
+            # DDP and FSDP2 are set up before this peer's experts are assigned, so every expert must
+            # be trainable at that point.
             unfreeze_experts(self.model)
 
         if swarm_options is not None:
@@ -235,7 +239,7 @@ class SwarmTrainer(SFTTrainer):
         with routers.record_routing(model) as calls:
             loss = compute()
         weight = self._balancing_weight
-        if num_items_in_batch is not None:  # the Trainer skips this division in that case
+        if num_items_in_batch is not None:  # the Trainer then does not average over micro-batches
             weight /= self.current_gradient_accumulation_steps
         balancing_loss = routers.balancing_loss(calls, inputs.get("attention_mask"))
         return loss + weight * (balancing_loss - balancing_loss.detach())
@@ -244,7 +248,7 @@ class SwarmTrainer(SFTTrainer):
         """Trains on a micro-batch, and returns its loss, or zero if the loss is not finite.
 
         The `Trainer` resets its sum of losses by subtraction, so a NaN would remain there forever.
-        `log` reports it for the current interval instead.
+        Instead, `log` reports NaN for the current logging interval only.
         """
         loss: Tensor = super().training_step(*args, **kwargs)  # type: ignore[no-untyped-call]
         self._has_non_finite_loss = ~loss.isfinite() | self._has_non_finite_loss
@@ -273,7 +277,7 @@ class SwarmTrainer(SFTTrainer):
             write_prompt_format(Path(output_dir or str(self.args.output_dir)), self.prompt_format)
 
     def floating_point_ops(self, inputs: Any) -> int:
-        """Returns 0, because the default estimate visits every expert's matrices in each step."""
+        """Returns 0. The default FLOP estimate is slow, as it visits every expert in each step."""
         return 0
 
     def _adopt(self, step_size: StepSize) -> None:

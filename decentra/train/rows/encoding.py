@@ -1,6 +1,8 @@
 """Encodes a data row into input token IDs and labels.
 
-The tokenizer and chat template are untrusted, so call `encode` only under `run_with_limits`.
+A row is one training example: a chat, a prompt with its completion, or plain text. The run's
+organiser supplies the tokenizer and the chat template, so both are untrusted. Call `encode` only in
+a subprocess with CPU and memory limits (`run_with_limits`).
 """
 
 from __future__ import annotations
@@ -25,7 +27,9 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 IGNORED_LABEL = -100  # The default `ignore_index` of PyTorch's cross-entropy loss.
-MAX_CHARACTERS_PER_TOKEN = 32  # Upper bound on a text's average. Real tokenizers average about 4.
+# Converts `max_length` into a character limit for rendering chats. The value is a generous upper
+# bound: real tokenizers average about 4 characters per token.
+MAX_CHARACTERS_PER_TOKEN = 32
 
 # A dict with `input_ids` and `labels` of equal length. Packed sequences also have `seq_lengths`.
 TokenSequence = dict[str, Any]
@@ -42,7 +46,7 @@ class EncodedRow:
         notes: Descriptions of any other changes made to the row.
         is_text: Whether the row is plain text. Plain text is encoded as one sequence of any
             length, which `pack` splits into windows.
-        ends_document: Whether the row is the last part of its document. See `DataRow`.
+        ends_document: Whether the row ends its document. A long document is read as several rows.
     """
 
     sequences: list[TokenSequence] = field(default_factory=list)
@@ -184,7 +188,8 @@ class RowEncoder:
     def _bos_ids(self) -> list[int]:
         """The token IDs that the tokenizer prepends to a text.
 
-        They are found by encoding a sample, because many tokenizers never add their BOS token.
+        They are found by encoding a sample, because many tokenizers define a BOS token but never
+        add it.
         """
         encoding = self.tokenizer("a", return_special_tokens_mask=True)
         num_added = len(list(takewhile(bool, encoding["special_tokens_mask"])))

@@ -1,11 +1,12 @@
 """Computes the shuffled order of a peer's rows for each epoch. This module performs no I/O.
 
-A row's position is derived from its *key*, which is a hash of its contents, and not from its
-position in the file. If rows are added, removed or reordered before a peer restarts, the remaining
-rows therefore stay at nearly the same positions.
+A row is one training example. Its position is derived from its *key*, which is a hash of its
+contents, and not from its position in the file. If rows are added, removed or reordered before a
+peer restarts, the remaining rows therefore stay at nearly the same positions.
 
-The order changes if a peer switches between a named and an unnamed invite. In that case, some rows
-are repeated and other rows are skipped in the current epoch.
+The order also depends on the peer's seed, which changes if the peer switches between an invite
+issued for its name and a general invite. In that case, some rows are repeated and other rows are
+skipped in the current epoch.
 
 Shapes: R rows.
 """
@@ -54,8 +55,8 @@ def shuffled_rows(
     """Yields the rows of a dataset indefinitely, in a different order on each pass.
 
     Packed sequences are rotated instead of shuffled, so each pass starts at a different sequence.
-    Adding a row shifts text from each packed sequence into the next, and preserving the relative
-    order keeps that text at nearly the same position in the epoch.
+    The reason is that adding a row pushes some text from each packed sequence into the next.
+    Rotation keeps neighbouring sequences adjacent, so that text barely moves within the epoch.
 
     Args:
         rows: A dataset from `prepare_rows`, or any dataset with an `input_ids` column.

@@ -1,8 +1,11 @@
-"""Packs encoded rows into training sequences. This module performs no I/O.
+"""Packs tokenized rows (training examples) into sequences of at most `max_length` tokens.
 
-`pack` packs a stream of rows in arrival order. Local data is handled differently, because its rows
-must stay at stable positions when the dataset is edited. `cut_into_pieces` splits each row into
-*pieces* independently of all other rows, and `pack_pieces` packs those pieces in a fixed order.
+`pack` packs a stream of rows in arrival order. Local data takes two steps, so that a restarted peer
+can resume at nearly the same position even if the data was edited. First, `cut_into_pieces` splits
+each row independently into *pieces*: a whole chat or completion, or one window of a document. Then
+`pack_pieces` packs the pieces in the order of their `key`, a hash of the row's contents.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -15,7 +18,8 @@ from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
 
 _Item = TypeVar("_Item")
 
-# A larger value would pack sequences more densely, but would read further ahead in a shard.
+# Best-fit packing buffers enough tokens for this many full sequences. A larger buffer would pack
+# more densely, but would read further ahead of training.
 PACKED_ROWS_PER_BATCH = 16
 
 

@@ -1,10 +1,14 @@
 """Downloads and tokenizes upcoming rows of a peer's shards in the background during training.
 
+A shard is a range of rows (examples) of the run's public dataset, assigned to this peer by the
+host. The rows pass through this pipeline:
+
     DatasetReader worker -> prefetch thread -> EncoderProcess -> prefetch thread -> queue
 
 The prefetch thread runs in the trainer process. It only forwards bytes, so it causes little GIL
-contention with training steps. It never forks, because a training step may hold a PyTorch lock at
-any time. Encoded rows are queued in *blocks*, which contain one line of JSON per `EncodedPiece`.
+contention with training steps. It never forks: a training step may be holding a PyTorch lock, which
+would stay locked in the child. Encoded rows are queued in *blocks*, which contain one line of JSON
+per `EncodedPiece`.
 """
 
 from __future__ import annotations
@@ -61,13 +65,13 @@ def _line_of(row: DataRow, encoded: EncodedRow) -> bytes:
 
 
 class EncoderProcess:
-    """A forked subprocess that runs `encode_rows`. Create it before the model is loaded.
+    """A forked subprocess that tokenizes rows. Create it before the model is loaded.
 
     The subprocess terminates when this object is garbage-collected or the parent process exits.
 
     Args:
         encoder: The row encoder with the run's tokenizer and settings.
-        folder: The folder for temporary files. See `encode_rows`.
+        folder: The directory for temporary files.
     """
 
     def __init__(self, encoder: RowEncoder, folder: Path) -> None:
@@ -188,7 +192,7 @@ class ShardPrefetcher:
     def is_ready(self, number: int, rows: range, wait_s: float = 0.0) -> bool:
         """Returns whether a block starting at `rows.start` is ready, waiting up to `wait_s`."""
         with self._changed:
-            if self._queues[number].next_row != rows.start:  # Another reader advanced the shard.
+            if self._queues[number].next_row != rows.start:  # Another peer has read ahead in it.
                 self._queues[number] = _ShardQueue(rows.start, rows)
                 self._changed.notify_all()
             return bool(self._changed.wait_for(lambda: self._queues[number].blocks, wait_s))

@@ -1,5 +1,10 @@
 """Converts a peer's data into tokenized datasets by reading, encoding, splitting and packing it.
 
+A row is one example of the dataset, and held-out rows form the validation set. A row's key is a
+hash of its contents. The split and the order depend on the keys, so editing or reordering the data
+barely changes them. A piece is a tokenized sequence before packing: a chat, a completion or one
+window of a document.
+
 Rows are encoded in batches in subprocesses with CPU time and memory limits, so the trainer process
 never runs an untrusted chat template on them. The tokens are stored in an anonymous temporary file,
 which other users cannot open and which is deleted when the process exits or is killed.
@@ -37,13 +42,13 @@ from decentra.train.rows.order import key_of, read_column, spread_copies
 from decentra.train.rows.packing import cut_into_pieces, make_batches, pack, pack_pieces
 from decentra.train.rows.prompts import count_formats
 
-MIN_TOKENS_TO_HOLD_OUT = 8192  # Replaces `MIN_ROWS_TO_HOLD_OUT` when rows are packed.
+MIN_TOKENS_TO_HOLD_OUT = 8192  # With packing, data with fewer tokens gets no validation split.
 MAX_VALIDATION_ROWS = 256  # Kept small because the other peers wait during validation.
 BOOKKEEPING_COLUMNS = ["key", "is_packed", "is_joined"]
 PROGRESS_INTERVAL_S = 5.0
 BATCH_TOKENS = 250_000
 BATCH_CHARACTERS = 500_000
-MIN_ROW_CHARACTERS = 1000  # Rendering a shorter row takes about as long as a row of this length.
+MIN_ROW_CHARACTERS = 1000  # Shorter rows count as this length, to cover the per-row overhead.
 # The CPU and memory limits scale with the batch size. Real templates and tokenizers use about a
 # tenth of these limits.
 CHARACTERS_PER_CPU_S = 10_000
@@ -52,7 +57,7 @@ MEMORY_BYTES_PER_CHARACTER = 2000
 
 @dataclass(frozen=True)
 class PreparedRows:
-    """The result of `Run.prepare_rows`.
+    """A peer's tokenized training and validation sets, as returned by `Run.prepare_rows`.
 
     Attributes:
         train: A `datasets.Dataset` with `input_ids` and `labels` columns, for a `trl.SFTTrainer`
@@ -86,10 +91,10 @@ def prepare_rows(
     """Tokenizes, splits and packs a peer's data, and reports progress on stderr.
 
     Args:
-        data: The data locations. See `read_rows`.
+        data: Files, directories, or Hugging Face Hub dataset IDs.
         encoder: The row encoder with the run's tokenizer and settings.
         folder: A folder on the disk where the temporary token files should be stored.
-        columns: The column mapping. See `read_rows`.
+        columns: The role of each column, for a table that is not in a recognised format.
         on_example: A callback that receives the first usable row before all data has been read.
         holds_out: Whether to hold out validation rows. If False, all rows are used for training.
 
@@ -173,7 +178,7 @@ def keep_usable(
             activity.print_line(f"preparing rows: {report.num_read} so far")
             printed_at = time.monotonic()
         for sequence in encoded.sequences:
-            # Hash the raw row, because some templates insert the current date into the tokens.
+            # Hash the raw row. The tokens are not stable, as some templates insert today's date.
             sequence["key"] = key_of(row.values)
         if encoded.sequences:
             yield encoded

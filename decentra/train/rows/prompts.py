@@ -1,4 +1,8 @@
-"""Detects the prompt format of training rows, and builds inference prompts in the same format."""
+"""Detects the prompt format of training rows, and builds inference prompts in the same format.
+
+A row is one training example: a chat, a prompt with its completion, or plain text. A fine-tuned
+model answers best if its prompts are rendered and tokenized exactly like its training rows.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ T = TypeVar("T")
 
 
 def format_of(row: DataRow) -> PromptFormat:
-    """Returns the format of a usable row."""
+    """Returns the format of a row that was encoded successfully."""
     values = row.values
     if "text" in values:
         return PromptFormat("text")
@@ -48,7 +52,8 @@ def count_formats(
 def render_prompt(encoder: RowEncoder, prompt_format: PromptFormat, chat: Chat) -> str:
     """Returns the generation prompt for the chat's next answer in the given format.
 
-    The chat template is untrusted, so call this function under `run_if_affordable`.
+    The chat template is untrusted, so call this function through `run_if_affordable`, which
+    enforces CPU and memory limits.
 
     Raises:
         ConfigError: If the template rejects the chat or drops part of it.
@@ -98,7 +103,8 @@ def encode_prompt(
 def run_if_affordable(job: Callable[[], T]) -> T:
     """Runs a job in a resource-limited subprocess, then reruns it locally and returns the result.
 
-    The job runs twice because its result may be too large to return from the subprocess.
+    The first run only checks that the job stays within the limits. Its result may be too large to
+    return from the subprocess.
     """
     run_with_limits(
         "the chat template or the tokenizer",

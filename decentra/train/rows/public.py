@@ -1,4 +1,8 @@
-"""Streams the shards of a run's public dataset that the averaging service assigns to this peer.
+"""Streams training data from a run's public dataset.
+
+The dataset is divided into shards, which are ranges of rows (examples). The host assigns shards to
+each peer, and the peer downloads only those. The organiser can switch the run to another dataset
+during training. Throughout this module, "held-out rows" are the run's validation set.
 
 In a distributed job, the first rank downloads and tokenizes the rows. All ranks then iterate over
 the same rows in lockstep, and each rank trains on its own part of every batch.
@@ -52,10 +56,11 @@ class PublicRows:
     Args:
         run: A run with a public dataset.
         overrides: This peer's arguments for `trl.SFTConfig`.
-        location: Where to read the dataset from, as for `decentra join --dataset`.
+        location: The dataset's URL, a mirror or a local copy, as for `decentra join --dataset`.
 
     Attributes:
-        sample: A few prepared rows. TRL inspects the dataset before any shards are assigned.
+        sample: A few tokenized rows. They serve as a placeholder dataset, which TRL inspects before
+            any shards are assigned.
         held_out: The prepared held-out rows, or None if the dataset is too small to have any.
         prompt_format: The most common format among the held-out or sampled rows.
 
@@ -145,8 +150,8 @@ class PublicRows:
     def _read_shards(self, swarm: TrainerSwarm, dataset: DatasetSpec) -> Iterator[EncodedPiece]:
         """Yields the encoded rows of the assigned shards until the run ends or changes datasets.
 
-        Long documents are yielded in several pieces. A row is marked as read when its last piece
-        is yielded.
+        Long documents are yielded in several chunks. A row is marked as read when its last chunk is
+        yielded.
         """
         cursor = ShardCursor(dataset)
         pieces: Iterator[EncodedPiece] = iter(())
@@ -240,7 +245,7 @@ class PublicRows:
 def _report_rows(
     pieces: Iterable[EncodedPiece], num_rows: int, swarm: TrainerSwarm
 ) -> Iterator[EncodedRow]:
-    """Yields the encoded rows while recording row statistics for `status`.
+    """Yields the encoded rows while recording row statistics for `decentra status`.
 
     A report is printed to stderr after 1, 10, 100, ... rows have been skipped or modified.
     """
@@ -248,7 +253,7 @@ def _report_rows(
     num_affected = 0
     next_report_at = 1
     num_unusable = 0  # The number of consecutive unusable rows.
-    skip_reason = None  # The first skip reason among the pieces of the current row.
+    skip_reason = None  # The first skip reason among the chunks of the current row.
     for piece in pieces:
         row = piece.encoded
         skip_reason = skip_reason or row.skip_reason
@@ -264,6 +269,6 @@ def _report_rows(
         if num_affected >= next_report_at:
             activity.print_line(str(report))
             next_report_at *= 10
-        if num_unusable >= 2 * num_rows:  # This many rows always include one complete pass.
+        if num_unusable >= 2 * num_rows:  # This many consecutive rows always span a full epoch.
             raise DataError(f"the run's dataset has nothing to learn from; {report}")
         yield row

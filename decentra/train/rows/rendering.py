@@ -1,14 +1,15 @@
 """Renders a chat with a model's chat template, and locates the assistant's answers in the text.
 
-Each answer is trained in the form in which the model generates it: it follows the generation prompt
-for the preceding turns, and ends with a stop token. This approach does not need generation markers
-in the template, which TRL only provides for templates that it recognises by their exact text.
+Each answer is rendered as it would appear at inference time: after the generation prompt for the
+preceding turns, and followed by a stop token. The template therefore needs no generation markers.
+TRL can add such markers only to templates that it recognises by their exact text.
 
 Most templates only append text for each new turn, so a single text contains all answers. Some
 templates rewrite earlier turns, for example to remove reasoning. In that case the chat is rendered
 as several texts, and each answer is trained in exactly one of those texts.
 
-Chat templates are untrusted, so call this module only under `run_with_limits`.
+Chat templates are untrusted, so call this module only in a subprocess with CPU and memory limits
+(`run_with_limits`).
 """
 
 from __future__ import annotations
@@ -52,14 +53,13 @@ class TrainingText:
 
 @dataclass
 class ChatRenderer:
-    """Renders one chat row into training texts.
+    """Renders one dataset row that contains a chat into training texts.
 
     Attributes:
         tokenizer: A transformers tokenizer with a chat template.
         stop_tokens: The tokens at which generation stops. The first is the tokenizer's EOS token.
         variables: Additional template variables, such as `tools`.
-        max_characters: The text length after which further answers are not rendered, or None to
-            render all answers.
+        max_characters: Rendering stops once a text exceeds this length. None means no limit.
         notes: Collects descriptions of the changes that the template makes to the row.
     """
 
@@ -98,7 +98,7 @@ class ChatRenderer:
         """Returns the prompt for the chat's next answer. Raises the same exceptions as `render`.
 
         Args:
-            chat: The messages. The last message must be a question.
+            chat: The messages. The last message must be from the user.
             may_reason: Whether the model may reason before answering. If False, the prompt extends
                 to the first word of the answer, including the empty reasoning block that some
                 templates insert.
@@ -142,7 +142,7 @@ class ChatRenderer:
         check_growth("the chat template", len(str([chat, variables])), len(text))
         return text
 
-    # ------------------------------------------------------------ detecting dropped content
+    # ------------------------------------------------------------ Detecting dropped content
 
     def _check_turns(self, chat: Chat, num_checked: int) -> None:
         """Raises UnusableRow if the template drops the final answer or an unchecked earlier turn.
@@ -177,7 +177,7 @@ class ChatRenderer:
             return message
         return message | {"reasoning_content": reasoning, "content": content}
 
-    # ------------------------------------------------------------ locating answers
+    # ------------------------------------------------------------ Locating answers
 
     def _render_answer(self, history: Chat, answer: ChatMessage) -> TrainingText:
         prompt = self._apply(history, is_prompt=True)
@@ -264,7 +264,7 @@ def has_reasoning(message: ChatMessage) -> bool:
 
 
 def _find_answers(chat: Chat) -> Iterator[int]:
-    """Yields the indices of assistant turns to train on, skipping any before the first question."""
+    """Yields the indices of assistant turns to train on, starting after the first user turn."""
     roles = [message["role"] for message in chat]
     first_question = roles.index("user") if "user" in roles else 0
     for index in range(first_question + 1, len(chat)):
@@ -308,7 +308,7 @@ def _add_tags(message: ChatMessage, index: int) -> ChatMessage:
     return tagged
 
 
-# ---------------------------------------------------------------- tool calls
+# ---------------------------------------------------------------- Tool calls
 
 
 def _spellings(chat: Chat) -> Iterator[Chat]:
