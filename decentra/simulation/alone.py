@@ -1,7 +1,7 @@
 """Implements `decentra train`, which trains a LoRA adapter on a single machine.
 
-The command creates a synchronous run with one peer and one round per epoch, and trains it with the
-trainer of `decentra join`, without starting a host. The defaults, the training steps and the export
+The command creates a synchronous run with one peer and one round per epoch. It uses the same
+trainer as `decentra join`, but starts no host. The defaults, the training steps and the export
 format are therefore the same as in any other run.
 
 Until the adapter is exported, the run and its checkpoints are stored in a hidden working directory
@@ -67,7 +67,7 @@ NUM_TRAINER_SEEDS = 2**32  # NumPy requires seeds below this value.
 
 @dataclass(frozen=True)
 class AdapterRecipe:
-    """The options that `decentra train` shares with `decentra init`. See `create_run`."""
+    """The base model and adapter options that `decentra train` shares with `decentra init`."""
 
     model: str
     num_epochs: int | None = None
@@ -193,7 +193,7 @@ class _Checkpoints:
     Attributes:
         folder: The checkpoint directory.
         num_steps: The number of optimizer steps completed so far.
-        scores: The validation scores of the epochs validated so far.
+        scores: The validation losses recorded so far, one entry per validated epoch.
     """
 
     def __init__(self, folder: Path, model: CommonModel) -> None:
@@ -230,7 +230,7 @@ class _Checkpoints:
             return open_tensors(self.folder / f"{label}.safetensors")
         except IntegrityError:
             raise IntegrityError(
-                f"a checkpoint is damaged; to restart training, delete {self.folder}"
+                f"a checkpoint is corrupt; to restart training, delete {self.folder}"
             ) from None
 
 

@@ -1,9 +1,13 @@
 """Trains the *arms* of a simulation, which are the training setups that it compares.
 
-The "together" arm simulates decentralized training with all peers. The "pooled" arm trains on all
-peers' data, and the "alone" arm trains on one peer's data. These two baselines model a single
-machine that uses the run's inner optimizer, trains all experts and takes no outer steps. For a
-synchronous run, every arm selects its best validated weights with the run's selection rule.
+- "together": federated training with all peers.
+- "pooled": centralised training on all peers' data.
+- "alone": local-only training on one peer's data.
+
+The last two are baselines. They model a single machine that uses the run's inner (local) optimizer,
+trains all MoE experts and takes no outer steps. For a synchronous run, every arm selects its best
+checkpoint by validation loss, with the same rule as a real run. A run's budget is its length in
+epochs, rounds or tokens, and "rows" are dataset examples.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ class Experiment:
     """The run, model and per-peer data for a simulation.
 
     Attributes:
-        manifest: The run's manifest.
+        manifest: The run's immutable configuration.
         model: The model that all arms use.
         initial_weights: The weights that each arm starts from.
         peers: The peers' names.
@@ -224,7 +228,7 @@ def _stored(folder: Folder, label: str, train: Callable[[], ArmResult]) -> ArmRe
     return result
 
 
-# ---------------------------------------------------------------- run settings
+# ---------------------------------------------------------------- Run settings
 
 
 def check_arms(arms: Collection[str], num_seeds: int) -> None:

@@ -49,11 +49,12 @@ def simulate(
     num_seeds: int = 1,
     results: str | Path | None = None,
 ) -> SimulationReport:
-    """Compares decentralized training with training alone and on pooled data, in one process.
+    """Compares federated training with centralised and local-only training, in one process.
 
-    Each of these three setups is called an *arm*. All simulated peers train `model` in turn, and
-    on return it holds the weights of the last arm. To use a different training loop, pass a
-    `simulation.arms.Experiment` to `run_arms`.
+    These three setups are called *arms*, and are named "together", "pooled" and "alone". The
+    simulated peers run sequentially on `model`, which is modified in place. On return, it holds the
+    weights of the last arm. To use a different training loop, pass a `simulation.arms.Experiment`
+    to `run_arms`.
 
     In the "together" arm, each peer is trained and evaluated with its own copy of the run's
     personal (not averaged) tensors.
@@ -66,15 +67,15 @@ def simulate(
         optimizer: A function that creates a peer's inner optimizer from the model's parameters.
         loss: A function that returns the model's loss on a batch.
         evaluate: A function that returns the model's test metrics, such as `{"accuracy": 0.9}`.
-        parameters: The same value that was passed to `Swarm.create`.
+        parameters: The parameters to average across peers, as passed to `Swarm.create`.
         epochs: The number of epochs that each peer trains for. Defaults to the run's setting.
-        batch_size: The number of rows per step.
+        batch_size: The number of examples per step.
         collate_fn: The collate function passed to each `DataLoader`.
         outer_optimizer: Overrides the run's outer optimizer. It does not have to be installed as
             a plugin.
         arms: The arms to train: any of "together", "pooled" and "alone".
-        num_seeds: The number of seeds per arm. Each seed shuffles the rows differently.
-        results: A cache folder for finished arms, which later calls do not train again. Use a new
+        num_seeds: The number of seeds per arm. Each seed shuffles the data differently.
+        results: A cache folder. Later calls reuse the results of finished arms. Use a new
             folder after changing the dataset contents, `optimizer`, `loss` or `evaluate`.
 
     Returns:

@@ -1,4 +1,7 @@
-"""Partitions a training table among several peers, and a test table in the same way.
+"""Partitions a dataset among simulated peers, for `decentra simulate --split`.
+
+The partition is either IID (rows are assigned at random) or non-IID (rows are assigned by the value
+of a column). The test set is partitioned in the same way as the training set.
 
 Shapes: P peers.
 """

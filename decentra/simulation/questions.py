@@ -1,4 +1,9 @@
-"""Generates and scores each arm's answers to the test rows of a simulation."""
+"""Generates answers to the test prompts of a simulation, and scores them with chrF.
+
+A simulation compares several *arms* (training setups), such as federated and centralised training.
+Each arm's model answers the same prompts. The prompts come from the test rows (examples) that have
+a reference answer.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ class Questions:
 
     Args:
         tokenizer: The run's tokenizer.
-        test_rows: The test rows, keyed by peer name or by `EVERYBODY`.
+        test_rows: The test rows, keyed by peer name, or by `EVERYBODY` for a common test set.
     """
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, test_rows: Mapping[str, EvalRows]):
@@ -35,7 +40,7 @@ class Questions:
         return len(self._rows)
 
     def answer(self, model: Model) -> list[str]:
-        """Generates and returns the model's answer to each question."""
+        """Generates and returns the model's answer to each prompt."""
         model.eval()
         return answer_rows(model, self._tokenizer, self._rows)
 
@@ -50,7 +55,7 @@ class Questions:
         return result.model_copy(update={"metrics": metrics})
 
     def records(self, results: Iterable[ArmResult]) -> Iterator[dict[str, object]]:
-        """Yields one record per generated answer, including the question and reference answer."""
+        """Yields one record per generated answer, including the prompt and reference answer."""
         for result in results:
             for index, answer in enumerate(result.answers):
                 yield {
@@ -64,6 +69,6 @@ class Questions:
                 }
 
     def _question_of(self, row: EvalRow) -> str:
-        """Returns the question text, decoding the prompt tokens if the row has no stored text."""
+        """Returns the prompt text, decoding the prompt tokens if the row has no stored text."""
         prompt = row.tokens[: row.answer_start]
         return row.question or decode(self._tokenizer, prompt, skip_special_tokens=True)

@@ -1,4 +1,10 @@
-"""Simulates a recipe run with the same model, data and training steps as `decentra join`."""
+"""Simulates a run that uses the recipe, the built-in training script of `decentra join`.
+
+The simulation uses the same model, data preparation and training steps as a real peer. It compares
+up to three *arms* (training setups): federated ("together"), centralised ("pooled") and local-only
+("alone"). A row is one dataset example. Held-out rows are the validation set, which selects the
+best round, and test rows provide the reported metrics.
+"""
 
 from __future__ import annotations
 
@@ -78,12 +84,13 @@ def simulate_recipe(
     Args:
         run_dir: The run's folder. It is not modified.
         data: The location of each peer's training data, keyed by peer name.
-        test: The location of the test data, keyed by peer name or by `EVERYBODY`. If empty, the
-            held-out rows are used, or the training rows if the run's goal is to memorise them.
+        test: The location of the test data, keyed by peer name, or by `EVERYBODY` for a common test
+            set. If empty, the held-out rows are used, or the training rows if the run's goal is to
+            memorise them.
         options: The data and training options for all peers.
-        wanted_arms: The arms to train. See `run_arms`.
-        num_seeds: The number of seeds per arm. See `run_arms`.
-        answers_file: The path of a new file in which to save each arm's answers to the test rows.
+        wanted_arms: The arms to train: any of "together", "pooled" and "alone".
+        num_seeds: The number of seeds per arm. Each seed shuffles the rows differently.
+        answers_file: A new file for each arm's generated answers to the test prompts.
         with_chrf: Whether to also score the generated answers with chrF.
 
     Raises:
@@ -182,7 +189,7 @@ def open_test_rows(run: Run, location: str | Path, options: CommonOptions) -> It
 
 
 def check_has_no_budget(sft: Mapping[str, Any]) -> None:
-    """Raises ConfigError if the arguments set the training length or seed, which the run sets."""
+    """Raises ConfigError if the arguments override the run's training length or seed."""
     if own_budget := sft.keys() & {"max_steps", "num_train_epochs", "seed", "data_seed"}:
         raise ConfigError(f"--sft {min(own_budget)}: the run's epochs and seed determine this")
 

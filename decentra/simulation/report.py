@@ -1,7 +1,8 @@
-"""Formats simulation results as JSON and as text tables. This module performs no I/O.
+"""Formats simulation results as JSON and as text tables.
 
-An *arm* is one training setup in the comparison: "together" (decentralized training), "pooled" (one
-machine with all peers' data) or "alone" (one peer with only its own data).
+An *arm* is one training setup in the comparison. The arms are named "together" (federated training
+with all peers), "pooled" (centralised training on all peers' data) and "alone" (local-only training
+on one peer's data). "Rows" are dataset examples. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -38,11 +39,12 @@ class ArmResult(BaseModel):
         metrics: The test metrics, keyed by peer name for each peer that has test rows. The key
             `EVERYBODY` holds the metrics on all test rows.
         costs: The estimated network traffic and training time of a real run.
-        coverage: The fraction of each peer's training that is included in the weights, from 0 to
-            1. Only set for the "together" arm of a synchronous run.
+        coverage: The fraction of each peer's contribution that remains after clipping, from 0 to 1.
+            Only set for the "together" arm of a synchronous run.
         duration_s: The simulation time in seconds, excluding evaluation on the test rows.
         answers: The generated answers to the test rows, if requested.
-        choice: For a synchronous run, a description of which round was evaluated and why.
+        choice: For a synchronous run, a message that explains which round was selected as the final
+            model.
         divergence: A warning message if the final training loss is far above its minimum.
     """
 

@@ -1,12 +1,21 @@
-"""Simulates the rounds of a fault-free run, with all peers training one model instance in turn.
+"""Simulates the rounds of a fault-free run. The peers run sequentially on one model instance.
 
 The simulation uses the production code for step scheduling, expert assignment, codecs, clipping
 and the outer step. For a synchronous run, it therefore produces the same weights as a real run.
 
 For an asynchronous run, all rounds are assumed to take the same time, so a peer's speed is modelled
 by its number of steps. At the end of a round, the production pacing rules decide which peers send a
-delta. The peers receive the update halfway through the next round, because packets use half of the
-upload bandwidth. This module performs no I/O.
+delta. The peers receive the update halfway through the next round, because a real run spends about
+half of each round on transfers. This module performs no I/O.
+
+Terms:
+- Manifest: the run's immutable configuration.
+- Fragment: a group of parameters that is synchronised as a unit.
+- Reducer: the aggregator of a fragment's deltas.
+- Packet: a serialised, compressed delta or update.
+- Committed and live weights: the global model and a peer's local model.
+- Slice: one peer's local steps for one round of a synchronous run.
+- Share: the MoE experts that are assigned to one peer.
 
 Shapes: N elements per fragment, W words per packed fragment, S state vectors of the outer
 optimizer, L layers, E experts.
@@ -71,13 +80,13 @@ class Learner:
 
 
 class CommonModel:
-    """A single model instance that all simulated peers use in turn.
+    """A single model instance that is reused by all simulated peers.
 
     Personal tensors, which are never averaged, are stored separately for each peer.
 
     Args:
         module: The PyTorch model.
-        layout: The run's fragment layout.
+        layout: The partition of the model's shared tensors into fragments.
         parameters: The shared parameters, as for `decentra.Swarm`.
 
     Attributes:
@@ -186,11 +195,11 @@ class Costs:
 
 @dataclass
 class _Peer:
-    """The state of a simulated trainer and its sidecar.
+    """The training and synchronisation state of a simulated peer.
 
     Attributes:
         shifts: The pending updates that have not yet been applied to the peer's live weights.
-        sent: The peer's counters at the time when it sent its latest delta.
+        sent: The peer's step and token counts when it sent its latest delta.
     """
 
     learner: Learner
@@ -234,7 +243,7 @@ class _Peer:
 
 @dataclass
 class _FragmentHistory:
-    """The reducer state and log state of one fragment. `updates` is ordered newest first."""
+    """The host's aggregation state for one fragment. `updates` is ordered newest first."""
 
     clipper: Clipper
     logged: log.FragmentState
@@ -399,7 +408,7 @@ class SimulatedSwarm:
             peer.routed_LE = new_LE if peer.routed_LE is None else peer.routed_LE + new_LE
 
     def _choose_senders(self) -> list[PeerId]:
-        """Plans the round like the averaging service, and returns the peers that send a delta."""
+        """Returns the peers that send a delta this round, selected as a real host would."""
         if self._manifest.is_sync or self.is_over:
             self._plan = Plan()
             return list(self._peers)

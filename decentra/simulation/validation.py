@@ -1,4 +1,8 @@
-"""Selects the best round of a simulation, using the same rule as a real synchronous run."""
+"""Selects the best round of a simulation, using the same rule as a real synchronous run.
+
+A synchronous run evaluates the global model in a few rounds, on each peer's held-out (validation)
+data. These losses determine which round becomes the final model.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,9 @@ class Validation:
     """Computes held-out losses for the validated rounds and stores their weights.
 
     Args:
-        manifest: The manifest of a synchronous run.
+        manifest: The configuration of a synchronous run.
         model: The model being trained.
-        peers: The names of the peers whose data the model is trained on.
+        peers: The names of the peers that provide the training data.
         held_out_loss: A function that returns the model's loss on a peer's held-out rows, or None
             if the peer has no held-out rows.
     """
@@ -54,7 +58,7 @@ class Validation:
             self._model.copy_to(self._weights[number])
 
     def load_result(self) -> log.Result:
-        """Selects the best round, loads its weights unless it is the last round, and returns it."""
+        """Selects and returns the best round. Loads its weights unless it is the last round."""
         losses = {peer: self._losses[peer] for peer in self._peers}
         rounds = range(self._manifest.stop.num_slices + 1)
         result = results.choose_result(self._manifest, losses, rounds)
