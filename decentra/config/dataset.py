@@ -1,10 +1,14 @@
-"""The manifest's specification of a public dataset, which is validated as untrusted input.
+"""Describes a run's public dataset in the manifest, the run's immutable configuration.
 
-Rows are numbered in reading order, and `DatasetSpec.stored_row` maps a row number to the row's
-position in the files. The highest row numbers are held out, and the remaining rows are split into
-shards. Shard numbers are unbounded: each pass over the dataset uses the next `num_shards` numbers
-and visits the shards in a different order. `DatasetSpec.seed` determines the row order and the
-shard order, but does not affect which rows are held out.
+The description comes from the organiser, so it is validated as untrusted input.
+
+Rows (examples) are numbered in reading order, and `DatasetSpec.stored_row` maps a row number to the
+row's position in the files. The highest row numbers are held out for validation. The remaining rows
+are split into shards, which are the ranges of rows that the host assigns to peers.
+
+Shard numbers are unbounded: each epoch uses the next `num_shards` numbers and visits the shards in
+a different order. `DatasetSpec.seed` determines the row order and the shard order, but does not
+affect which rows are held out.
 """
 
 from __future__ import annotations
@@ -31,11 +35,13 @@ NUM_SEEDS = 1 << 32
 NUM_STRATA = 16
 
 _PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.ASCII)
-# These patterns reject user names, queries and escapes that hide the host, and chained URLs.
+# These patterns reject URLs that could disguise the server: chained URLs, and URLs with a user
+# name, a query string or an escaped host name.
 _HOST = r"(?:[A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:]{2,39}\])(?::[0-9]{1,5})?"
 _FOLDER_URL = re.compile(rf"https?://{_HOST}/((?:[\w.~=+%-]+/)*)", re.ASCII)
 _SERVER = re.compile(r"([^/]*//[^/]*)?(.*)", re.DOTALL)
-# These characters are allowed in names because they are common in many writing systems.
+# `str.isprintable` rejects these spaces and joiners, but they are allowed in file names because
+# many writing systems use them.
 _SPACES_AND_JOINERS = re.compile("[\xa0\u2000-\u200d\u202f\u3000]")
 _DRIVE = re.compile(r"[A-Za-z]:")
 
@@ -180,8 +186,8 @@ class DatasetSpec(FrozenConfig):
         """For each held-out row, the number of training rows that precede it in the files.
 
         The dataset is split into `num_held_out_places` equal parts, and held-out rows are taken
-        from one position in each part. The positions are pseudo-random, because evenly spaced
-        positions could select the same label every time.
+        from one position in each part. The positions are pseudo-random. If the labels in the files
+        repeat periodically, evenly spaced positions could all have the same label.
         """
         gaps = []
         for index in range(self.num_held_out_rows):
@@ -193,9 +199,9 @@ class DatasetSpec(FrozenConfig):
     def rows_of_shard(self, number: int) -> range:
         """Returns the non-empty range of row numbers in a shard.
 
-        Files are often sorted by date or topic, so each pass visits the shards with a large
-        stride. The shards are also rotated by a seeded offset within each of `NUM_STRATA`
-        contiguous strata; otherwise two runs could read the same sequence of shards.
+        Files are often sorted by date or topic, so each epoch visits the shards with a large
+        stride. With the stride alone, all seeds would give the same cyclic order. The shards are
+        therefore also divided into `NUM_STRATA` contiguous blocks, each rotated by a seeded offset.
         """
         pass_number, position = divmod(number, self.num_shards)
         purpose = f"{self.seed} pass {pass_number}"
@@ -220,7 +226,7 @@ def _draw(purpose: str) -> int:
 
 def _even_stride(size: int) -> int:
     """Returns a stride that is coprime to `size`, and therefore visits all of `range(size)`."""
-    # A stride near the golden ratio of the size spreads the visits most evenly.
+    # A stride near `size` divided by the golden ratio spreads the visits most evenly.
     stride = round(size * (math.sqrt(5) - 1) / 2)
     while math.gcd(stride, size) != 1:
         stride += 1

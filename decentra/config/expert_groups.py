@@ -1,7 +1,9 @@
 """Partitions the experts of an MoE model into expert shares and groups.
 
-An expert share is the set of experts assigned to one peer. A group is a set of experts that are
-always assigned together and sent as one fragment (see `Manifest.expert_groups`).
+Each peer trains only a subset of the experts, called its expert share. A group is a set of experts
+that are always assigned together and synchronised as a unit, which reduces the per-round overhead.
+With fixed shares, each group stays with one peer for the whole run. Otherwise, groups are movable:
+the host can reassign them to other peers.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from math import ceil
 
 from decentra.config.sections import PlacementSpec
 
-USUAL_MOVABLE_GROUPS = 8
+USUAL_MOVABLE_GROUPS = 8  # The target number of groups, unless they would be too large.
 MAX_MOVABLE_GROUP_SIZE = 4  # A whole group must fit in the memory of the smallest machine.
 MAX_FIXED_GROUPS = 32  # Rounding may add one extra group per expert share.
 

@@ -3,6 +3,13 @@
 The run id is the digest of the manifest bytes exactly as `decentra init` wrote them. A later
 version can therefore add a setting without changing existing run ids, provided that the default
 preserves the earlier behaviour.
+
+Terms:
+- Recipe: the built-in training script, which `decentra join` runs.
+- Fragment: a group of parameters that is synchronised as a unit.
+- Codec: a compression method for deltas and updates, either dense (quantised) or sparse (top-k).
+- Expert share: the set of MoE experts that is assigned to one peer.
+- Budget: the length of a run, in epochs, rounds or tokens.
 """
 
 from __future__ import annotations
@@ -60,7 +67,7 @@ class RunKind(StrEnum):
     """The way in which the peers of a run train.
 
     Attributes:
-        RECIPE: Peers train the run's model with `decentra join`. See `creating.recipe`.
+        RECIPE: Peers train the run's model with the built-in script of `decentra join`.
         CUSTOM: Peers use their own model and a custom training loop with `decentra.Swarm`.
     """
 
@@ -197,10 +204,10 @@ class Manifest(FrozenConfig):
         if is_dense and self.model.is_pretrained and self.placement.has_fixed_shares:
             raise ValueError("placement.num_shares: the model has no experts to assign to peers")
 
-    # ------------------------------------------------------------ identity
+    # ------------------------------------------------------------ Serialisation and run id
 
     def written_as(self, data: bytes) -> Self:
-        """Returns a copy whose `to_bytes` returns `data`, the bytes that it was parsed from."""
+        """Returns a copy that remembers its original bytes, so that `to_bytes` returns `data`."""
         manifest = self.model_copy()
         if data != self.to_bytes():
             manifest._written = data
@@ -224,7 +231,7 @@ class Manifest(FrozenConfig):
         """Returns the digest of `to_bytes`."""
         return RunId(digest_of(self.to_bytes()))
 
-    # ------------------------------------------------------------ files
+    # ------------------------------------------------------------ Files
 
     @property
     def layout_digest(self) -> Digest:
@@ -264,10 +271,10 @@ class Manifest(FrozenConfig):
 
     @property
     def is_sensitive_to_bits(self) -> bool:
-        """Whether peers choose the frozen weights' precision and low precision can hurt quality.
+        """Whether a peer can hurt quality by choosing a low precision for the frozen weights.
 
         This is False when training from scratch, where 4-bit frozen copies of experts give the
-        same quality as exact copies (tests/bench/LOG.md, 2 January 2027).
+        same quality as exact copies (see tests/bench/LOG.md).
         """
         has_frozen_weights = self.is_adapter or self.has_experts
         has_choice = has_frozen_weights and not self.model.size.possible_bits
@@ -289,13 +296,13 @@ class Manifest(FrozenConfig):
         suffixes = (".safetensors", ".safetensors.index.json")
         return {name: parts for name, parts in self.files.items() if not name.endswith(suffixes)}
 
-    # ------------------------------------------------------------ training
+    # ------------------------------------------------------------ Training
 
     @property
     def is_sync(self) -> bool:
         """Whether the run is synchronous: every peer contributes to each round.
 
-        See `protocol.roster`.
+        `protocol.roster` tracks the peers that each round waits for.
         """
         return self.mode == "sync"
 
@@ -304,8 +311,8 @@ class Manifest(FrozenConfig):
         """The codec for deltas. `codec.experts` can override it for expert deltas.
 
         On a slow link, frequent top-k deltas work better than infrequent dense deltas
-        (tests/bench/LOG.md, 22 December 2026). Sync runs default to a dense codec, because they
-        have too few rounds to transmit the residual that a sparse codec accumulates.
+        (see tests/bench/LOG.md). However, top-k defers most of each delta to later rounds through
+        error feedback. Sync runs have too few rounds for that, so they default to a dense codec.
         """
         if self.codec.name is not None:
             return self.codec.name
@@ -318,7 +325,7 @@ class Manifest(FrozenConfig):
 
     @property
     def has_pretraining_loss(self) -> bool:
-        """Whether peers compute `models.scratch.training_loss` instead of TRL's loss."""
+        """Whether peers use the loss with router z-loss and early exits, instead of TRL's loss."""
         return self.is_from_scratch or self.model.early_exits
 
     @property
@@ -345,7 +352,7 @@ class Manifest(FrozenConfig):
             return lr
         return None
 
-    # ------------------------------------------------------------ experts
+    # ------------------------------------------------------------ Experts
 
     @property
     def experts_per_peer(self) -> int:
@@ -357,7 +364,7 @@ class Manifest(FrozenConfig):
 
     @property
     def counts_routed_tokens(self) -> bool:
-        """Whether an expert delta reports only the tokens routed to the expert, not all tokens."""
+        """Whether an expert's delta is weighted by its routed tokens instead of by all tokens."""
         is_movable = self.has_experts and not self.placement.has_fixed_shares
         return is_movable and self.kind is RunKind.RECIPE
 

@@ -1,4 +1,8 @@
-"""Describes the format of a model's training data, which is the prompt format that it expects."""
+"""Describes the format of a model's training data, which is the prompt format that it expects.
+
+Peers report the format of their rows (training examples) to the run, and it is saved with the
+trained model. `decentra generate` then builds prompts in the same format.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,14 @@
 """The sections of the manifest (the run's shared configuration), each a table in `run.toml`.
 
+Terms:
+- Fragment: a group of parameters that is synchronised as a unit.
+- Reducer: the host or peer that aggregates a fragment's deltas.
+- Codec: a compression method for deltas and updates.
+- Trainer: a peer that trains, as opposed to one that only stores data.
+- Recipe run: a run that uses the built-in training script of `decentra join`.
+- Expert share: the set of MoE experts that is assigned to one peer.
+- Budget: the length of a run, in epochs, rounds or tokens.
+
 Field descriptions that start with "sync:" or "async:" apply only to runs in that mode.
 """
 
@@ -17,11 +26,13 @@ MAX_COUNT = 1 << 50  # The product of a few counts of this size does not overflo
 MIN_UPLINK_BYTES_PER_S = 1000
 DEFAULT_LR_DECAY = 0.25
 DEFAULT_LR_FLOOR = 0.1
-# Fewer rounds give a clearly higher loss for the same number of tokens (tests/bench/LOG.md,
-# "how many rounds").
+# In pretraining benchmarks (tests/bench/LOG.md), fewer rounds gave a clearly higher loss for the
+# same number of tokens.
 MIN_PRETRAINING_ROUNDS = 100
-DEFAULT_SLICES = 20
-MAX_SLICES = 2000  # Bounds the size of a log snapshot, which stores a value per peer and round.
+DEFAULT_SLICES = 20  # The default number of rounds in a sync run.
+# The maximum number of rounds in a sync run. It bounds the size of the run's state, which stores a
+# value per peer and round.
+MAX_SLICES = 2000
 
 _BIT_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", re.IGNORECASE)
 _BITS_PER_UNIT = {"k": 1e3, "m": 1e6, "g": 1e9}
@@ -62,7 +73,7 @@ class FrozenConfig(BaseModel):
 
 
 class ModelSize(FrozenConfig):
-    """The model dimensions from which `devices.forecast` estimates memory, disk and traffic."""
+    """The model dimensions used to estimate memory, disk usage and network traffic."""
 
     dense_parameters: Count = Field(0, ge=0, description="number of non-expert parameters")
     quantizable_parameters: Count = Field(
@@ -356,7 +367,7 @@ class PlacementSpec(FrozenConfig):
 
     @property
     def has_fixed_shares(self) -> bool:
-        """Whether experts are assigned permanently, because they encode their owner's data."""
+        """Whether experts stay with one peer, so that they keep what they learned from its data."""
         return self.num_shares is not None
 
 
@@ -425,7 +436,7 @@ class StopSpec(FrozenConfig):
 
     @property
     def num_slices(self) -> int:
-        """The number of rounds into which each peer divides its epochs in a sync run."""
+        """The number of rounds in a sync run. Each peer divides its steps evenly among them."""
         return self.rounds or DEFAULT_SLICES
 
     def limits_only(self) -> StopSpec:

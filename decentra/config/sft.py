@@ -1,4 +1,4 @@
-"""The arguments of `trl.SFTConfig` that a manifest may set for all peers.
+"""The arguments of `trl.SFTConfig` that a run's manifest (its configuration) may set for all peers.
 
 Only training hyperparameters are allowed. Arguments that refer to files, devices or logging
 services are deliberately excluded, because each peer sets them locally.
@@ -12,7 +12,8 @@ from typing import Annotated, Any
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-# Adam's denominator is just epsilon if a gradient is zero or its square underflows in fp32.
+# Prevents division by zero in Adam, whose denominator equals epsilon if a gradient is zero or its
+# square underflows in fp32.
 MIN_ADAM_EPSILON = 1e-20
 MAX_BATCH_SIZE = 65536
 

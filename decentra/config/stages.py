@@ -1,8 +1,11 @@
-"""The specification of training stages in an async recipe run. This module performs no I/O.
+"""Defines stages: phases of a run with their own training budget, learning rate and dataset.
 
-A stage sets the training budget, learning rate and public dataset from a given round onwards.
-The manifest defines the first stage, and the organiser signs each later stage. Like a manifest,
-a stage is parsed as untrusted input, because the organiser may be malicious.
+Only asynchronous runs of the built-in training script have stages. The budget is a number of tokens
+or rounds. A cooldown is a stage that only decays the learning rate.
+
+The manifest (the run's immutable configuration) defines the first stage, and the organiser signs
+each later stage. Peers parse a stage as untrusted input, because the organiser may be malicious.
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -19,16 +22,19 @@ from decentra.config.manifest import Manifest
 from decentra.config.sections import FrozenConfig, StopSpec
 from decentra.errors import ConfigError
 
-MAX_STAGES = 100  # Every log snapshot contains all stages.
+MAX_STAGES = 100  # Bounds the size of a snapshot of the run's state, which lists all stages.
 MAX_ENCODED_BYTES = 12_000  # Fits in a signed organiser command and can list about 1,000 files.
 MAX_DECODED_BYTES = 1 << 20
 DEFAULT_SCHEDULER = "warmup_stable_decay"
-# During warm-up, the learning rate is multiplied by this factor per round. The update norm limit
-# can grow by up to 3/8 per round (`protocol.limits`), which is enough to keep pace.
+# During warm-up, the learning rate is multiplied by this factor per round, and updates grow with
+# it. The limit on an update's norm can grow slightly faster, by 3/8 per round (`protocol.limits`),
+# so the warm-up does not cause clipping.
 WARMUP_GROWTH = 4 / 3
-MIN_COOLDOWN_ROUNDS = 10  # Prevents one large or false token count from exhausting a cooldown.
+# A cooldown lasts at least this many rounds. Otherwise, one peer could use up the cooldown's token
+# budget in a single round by reporting a large or false token count.
+MIN_COOLDOWN_ROUNDS = 10
 MAX_WARMUP_ROUNDS = 100
-# The learning rate is at least this fraction of its peak, because a zero rate wastes data.
+# The learning rate is at least this fraction of its peak. Steps at zero would only waste data.
 MIN_LR_FACTOR = 0.01
 
 _LearningRate = Annotated[float, Field(ge=0, le=10)]
