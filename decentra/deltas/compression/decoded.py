@@ -1,5 +1,9 @@
 """A decoded packet that supports norms, dot products and accumulation without densifying.
 
+A packet is the serialised, compressed delta or update of one fragment (a group of parameters stored
+as one flat vector). Decoded values stay quantized or sparse, which saves memory when many deltas
+are aggregated.
+
 Shapes: N elements per fragment, n elements per segment, K sparse values, T tensors.
 """
 
@@ -96,7 +100,7 @@ class DecodedPacket:
     def add_to(self, total_N: Tensor, weight: float) -> None:
         """Adds `weight` times the values to `total_N`, fp32 [N].
 
-        Rounding may differ between machines, so use `dense` to update committed weights.
+        Rounding may differ between machines, so use `dense` to update the global model.
         """
         for start, values in self.segments:
             total_n = total_N[start : start + values.numel()]

@@ -1,5 +1,8 @@
 """Serializes a fragment's delta or update as a packet, and parses untrusted packets.
 
+A fragment is a group of parameters that is synchronised as one flat vector. A packet is the
+compressed form of such a vector, as it is sent over the network.
+
 A packet has the following little-endian layout:
 
     4 bytes     "DCPK"
@@ -12,8 +15,8 @@ A packet has the following little-endian layout:
 
 Fragments that hold buffers store fp32 values in the `codec.nonzero` format.
 
-The layout and the codec determine each tensor's section, so packets need no per-tensor headers, and
-the entropy coder runs only once regardless of the number of matrices.
+The receiver derives each tensor's section from the tensor's shape and the codec, so packets need no
+per-tensor headers. Each section is encoded in a single pass, however many tensors it contains.
 
 Shapes: N elements per fragment.
 """
@@ -44,7 +47,7 @@ from decentra.deltas.fragments.vectors import (
 from decentra.errors import RejectedPayload, TrainingError
 from decentra.ids import BUFFER_MODULES, Buffer
 
-# Smaller matrices are cheap to encode densely. Adapter matrices usually exceed this threshold.
+# Smaller matrices are cheap to encode densely. LoRA matrices usually exceed this threshold.
 MIN_SPARSE_ELEMENTS = 1024
 
 _MAGIC = b"DCPK"

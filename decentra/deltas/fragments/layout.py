@@ -1,9 +1,17 @@
 """Assigns each parameter to a fragment and to an offset in that fragment's flat vector.
 
-Parameters are grouped into *modules*: the dense parameters, the routers, an expert or a group of
-experts. A large module is split into several *fragments*. Each fragment is synchronised separately,
-as in Streaming DiLoCo (arXiv 2501.18512, section 2.2), so a delta of the whole model never has to
-be sent or held in memory at once. This module does not import torch.
+Terms:
+- module: a category of parameters (not an `nn.Module`): the dense parameters, the MoE routers, one
+  expert or a group of experts.
+- fragment: a group of parameters from one module that is synchronised as a unit. A large module has
+  several fragments.
+- slot: the location of a parameter, or of a range of its rows, in a fragment's vector.
+- layout: the list of a model's fragments. The manifest (the run's immutable configuration) stores
+  its hash.
+
+Each fragment is synchronised separately, as in Streaming DiLoCo (arXiv 2501.18512, section 2.2), so
+a delta of the full model never has to be sent or held in memory at once. This module does not
+import torch.
 """
 
 from __future__ import annotations
@@ -24,21 +32,25 @@ from decentra.deltas.fragments.unshared import UnsharedTensors, check_printable
 from decentra.errors import ConfigError, IntegrityError
 from decentra.ids import DENSE, EXPERTS, ROUTER, FragmentId, ModuleId, expert_module, experts_of
 
-# The maximum target size of a fragment. A peer holds several copies of one fragment at a time.
+# The maximum target size of a fragment. A peer holds several copies of a fragment while processing
+# it, so this limit bounds memory use.
 MAX_ELEMENTS = 4 << 20
-# A reducer downloads its fragment from every peer, so even small models are split to spread load.
+# Each fragment is aggregated by one peer, which downloads all deltas for it. Even small models are
+# split, so that several peers can share this traffic.
 MIN_FRAGMENTS = 8
 # Modules below this size are never split. This takes precedence over `MIN_FRAGMENTS`.
 MIN_ELEMENTS = 1 << 19
-# An approximate cap, because some messages list all fragments. It overrides `MAX_ELEMENTS`.
+# Some messages list all fragments, so this approximate cap bounds their size. It takes precedence
+# over `MAX_ELEMENTS`.
 MAX_FRAGMENTS = 256
 
-LARGE_MODEL_ELEMENTS = 1 << 26  # see `Layout.is_large`
+LARGE_MODEL_ELEMENTS = 1 << 26  # above this size, peers avoid extra in-memory copies
 LORA_SCALE = "lora.scale"  # the key of the LoRA scale in `Layout.frozen`
 
 # Limits for validating an untrusted layout from an organiser.
 MAX_DIMENSIONS = 8
-MAX_TENSORS = 1 << 20  # counted per expert; the largest MoE models have a fifth of this
+# A stacked expert tensor counts once per expert. The largest MoE models reach a fifth of this.
+MAX_TENSORS = 1 << 20
 
 APPROXIMATE_MARK = "~"  # prefixes samples in `Layout.frozen` that come from a quantized layer
 
@@ -114,7 +126,7 @@ class Fragment:
 
     @cached_property
     def parts(self) -> tuple[Fragment, ...]:
-        """The sub-fragments that the outer step weights separately.
+        """The sub-fragments that have their own aggregation weights in the outer step.
 
         A group of experts has one part per expert, and any other fragment is a single part.
         Slot offsets are relative to the start of the part.
@@ -145,8 +157,8 @@ class Layout:
 
     Attributes:
         fragments: The fragments, in a deterministic order.
-        frozen: The names and sample values of some frozen matrices, which the sidecar uses to
-            verify the base model. See `models.sharing.shared.frozen_samples`.
+        frozen: The names and sample values of some frozen matrices, used to verify that a peer has
+            loaded the correct base model. See `models.sharing.shared.frozen_samples`.
         meaning: The (key, value) pairs of the model settings that affect how the weights are
             interpreted. See `models.hf.meaning` and `models.sharing.layer_settings`.
         unshared: The tensors that are not synchronised, in a run with a custom training loop.
@@ -219,7 +231,7 @@ def module_of_custom_parameter(name: str, experts: str) -> ModuleId:
 
 # Building a layout.
 
-# A group of slots that is assigned to one fragment: the same rows of one tensor in every expert.
+# Slots that must be assigned to the same fragment: the same rows of one tensor in every expert.
 _Piece = list[Slot]
 
 
@@ -232,8 +244,8 @@ def build_layout(
     """Partitions a model into fragments of similar size.
 
     Adjacent layers are assigned to different fragments, like the strided fragments of Streaming
-    DiLoCo (section 2.2), so a fragment that misses a round does not leave a contiguous block of
-    layers stale.
+    DiLoCo (section 2.2). If one fragment misses a round, the stale layers are therefore spread
+    across the model.
 
     Args:
         parameters: The (name, shape) of each parameter, in any order.
@@ -399,13 +411,13 @@ def pack_layout(
     meaning: Mapping[str, str] | None = None,
     unshared: UnsharedTensors | None = None,
 ) -> bytes:
-    """Serializes a layout deterministically into the blob whose digest the manifest stores.
+    """Serializes a layout deterministically, so that the manifest can identify it by its hash.
 
     Args:
-        shared: The name, shape and module of each shared tensor, in any order.
-        frozen: The samples for `Layout.frozen`.
-        meaning: The settings for `Layout.meaning`.
-        unshared: The value for `Layout.unshared`.
+        shared: The name, shape and module of each synchronised tensor, in any order.
+        frozen: Sample values of frozen matrices, by name.
+        meaning: The model settings that affect how the weights are interpreted.
+        unshared: The tensors that are not synchronised.
     """
     contents: dict[str, object] = {"shared": sorted(shared), "frozen": frozen}
     if unshared is not None:
@@ -416,10 +428,10 @@ def pack_layout(
 
 
 def unpack_layout(data: bytes, manifest: Manifest) -> Layout:
-    """Validates and deserializes an untrusted blob created by `pack_layout`.
+    """Validates and deserializes untrusted bytes created by `pack_layout`.
 
     Raises:
-        IntegrityError: If the blob is malformed or the model is larger than the manifest declares.
+        IntegrityError: If the data is malformed or the model is larger than the manifest declares.
     """
     try:
         return _parse_layout(data, manifest)

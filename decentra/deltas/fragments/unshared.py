@@ -2,7 +2,7 @@
 
 Each tensor in a model's state dict has one of three roles:
 
-    shared      averaged in every round and stored in one of the layout's fragments
+    shared      averaged in every round and included in the final model
     frozen      not trained; the final model contains its initial values
     personal    local to each peer and excluded from the final model
 
@@ -36,13 +36,13 @@ TensorName = Annotated[str, AfterValidator(check_printable)]
 
 @dataclass(frozen=True)
 class StoredTensor:
-    """A frozen tensor whose values peers can download from the run.
+    """A frozen tensor that is stored with the run, so that peers can download it.
 
     Attributes:
-        name: The tensor's name in the run.
-        saved_name: The tensor's key in the run's frozen-tensor file.
+        name: The tensor's name, which is the same on all peers.
+        saved_name: The tensor's key in the file that stores the run's frozen tensors.
         shape: The tensor's shape.
-        digest: The digest computed by `models.sharing.stored.digest_of_tensor`.
+        digest: A hash of the tensor (see `models.sharing.stored.digest_of_tensor`).
     """
 
     name: TensorName
@@ -53,12 +53,13 @@ class StoredTensor:
 
 @dataclass(frozen=True)
 class UnsavedBuffer:
-    """A buffer with `persistent=False`, for which every process must compute the same values.
+    """A buffer with `persistent=False`. Every process must compute the same values for it.
 
     Attributes:
-        name: The buffer's name in the run.
+        name: The buffer's name, which is the same on all peers.
         shape: The buffer's shape.
-        sample: Sample values computed by `models.sharing.changes.portable_sample`.
+        sample: Sample values for comparing the buffer across machines (see
+            `models.sharing.changes.portable_sample`).
     """
 
     name: TensorName
@@ -72,12 +73,13 @@ class UnsharedTensors:
 
     Attributes:
         frozen: The names of the frozen tensors.
-        stored: The frozen tensors that the run distributes to its peers. The base model of an
-            adapter is excluded.
+        stored: The frozen tensors that the run distributes to its peers. In a run that trains an
+            adapter, the base model's tensors are excluded.
         personal: The names of the personal tensors.
         personal_prefixes: The prefixes of modules that are entirely personal, such as "head.".
             The tensors in these modules may differ between peers.
-        unsaved: The non-persistent buffers, which are not in the state dict and have no role.
+        unsaved: The non-persistent buffers. They are not in the state dict, so they are neither
+            shared, frozen nor personal.
     """
 
     frozen: tuple[TensorName, ...] = ()

@@ -1,8 +1,12 @@
 """Clips deltas to bound each peer's influence on the outer step of an async run.
 
+Clipping runs separately for each fragment (a group of parameters that is synchronised as a unit).
+Within a fragment of experts, each expert is a separate *part*. Any other fragment is a single part.
+A trainer is a peer that sends deltas.
+
 A delta's *influence* is its aggregation weight times its norm, both relative to the median trainer.
-The token count that a peer reports is first capped at `outer.max_weight` times the median. The
-weight is then reduced until the influence is at most
+The weight starts as the token count that the peer reports, capped at `outer.max_weight` times the
+median. The weight is then reduced until the influence is at most
 
     2      if the delta is about as similar to the other deltas as they are to each other,
     1      if the delta is uncorrelated with the other deltas,
@@ -10,12 +14,14 @@ weight is then reduced until the influence is at most
 
 Bounding the weight and the norm separately is not enough, because a delta with twice the weight and
 twice the norm outweighs three honest peers. If a round has several deltas, any delta whose norm
-exceeds 1.5 times the median is scaled down first. Merely giving it a tiny weight would leave the
-normalized weights of the other deltas almost unchanged, so the step would overshoot.
+exceeds 1.5 times the median is scaled down first. Lowering its weight alone would not be enough:
+the other deltas would keep almost their full normalized weights, and its contribution on top of
+theirs would make the step overshoot.
 
-An honest peer with unusual data still contributes. The median requires three trainers; with fewer,
-only `protocol.limits` bounds the update. Sync runs use `slices` instead of this module. The code is
-deterministic and does no I/O. For experiments, see tests/bench/LOG.md, "2026-12-26: clipping".
+Deltas are down-weighted rather than rejected, so an honest peer with unusual data still
+contributes. The median requires three trainers. With fewer, only the limit on the update's
+magnitude applies (`protocol.limits`). Sync runs use the `slices` module instead. This module is
+deterministic and performs no I/O. tests/bench/LOG.md records the clipping experiments.
 
 Shapes: N elements per fragment, n elements per part (see `Fragment.parts`), T tensors per part,
 P peers.
@@ -40,11 +46,12 @@ from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
 from decentra.ids import PeerId
 
 MAX_INFLUENCE = 2.0
-MAX_LENGTH_RATIO = 1.5
-MIN_VOTERS = 3
+MAX_LENGTH_RATIO = 1.5  # the maximum norm of a delta, relative to the median
+MIN_VOTERS = 3  # the number of trainers required for a median
 # Per-tensor norms vary more between honest peers than the total norm, so their bound is looser.
 TENSOR_SLACK = 1.5
-# Honest deltas have cosine similarities of 0.04 to 0.1. Smaller differences than this are noise.
+# Honest deltas have cosine similarities of 0.04 to 0.1. Differences below this threshold are
+# treated as noise.
 COSINE_NOISE = 0.02
 NUM_REMEMBERED = 3  # history size per trainer, in deltas
 # A delta is reported as clipped only if it retains less than this fraction of its weight.
@@ -57,7 +64,7 @@ class WeightedDelta:
     """One peer's delta with its aggregation weights.
 
     Attributes:
-        delta: The peer's live weights minus the committed weights.
+        delta: The peer's local weights minus the global weights.
         tokens: The number of tokens that the delta was trained on, per fragment part.
         weights: The aggregation weight per part. Defaults to the token count divided by `age`.
         fractions: The scale factor that clipping applies to each part. Defaults to 1.
@@ -122,7 +129,7 @@ class _PartWeights:
     Attributes:
         tokens: The number of tokens credited to each peer.
         weights: Each peer's aggregation weight, in tokens.
-        step_fraction: See `ClippedDeltas`.
+        step_fraction: The scale factor for the outer step, below 1 if all norms are excessive.
         fractions: The scale factors of the deltas that were scaled down.
     """
 
@@ -192,7 +199,7 @@ class Clipper:
 
     Attributes:
         fragment: The fragment whose deltas are clipped.
-        max_weight: The manifest's `outer.max_weight`.
+        max_weight: The cap on a peer's token count, as a multiple of the median.
     """
 
     fragment: Fragment
@@ -349,9 +356,9 @@ def compare_directions(cosine_sums: Mapping[PeerId, float]) -> dict[PeerId, tupl
         cosine_sums: Each delta's summed cosine similarity with the other deltas.
 
     Returns:
-        A pair per peer. The second value is the mean cosine similarity among the other deltas.
-        The first is the peer's mean cosine similarity with the other deltas, minus the second
-        value if that value is negative.
+        An (advantage, baseline) pair per peer. The baseline is the mean cosine similarity among the
+        other deltas. The advantage is the peer's mean cosine similarity with the other deltas,
+        minus min(baseline, 0).
     """
     num_others = len(cosine_sums) - 1
     total = sum(cosine_sums.values())

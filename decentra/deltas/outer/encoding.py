@@ -1,9 +1,16 @@
 """Encodes an outer step as an update and selects the codecs for deltas and updates.
 
+Terms:
+- fragment: a group of parameters that is synchronised as a unit.
+- reducer: the peer that aggregates a fragment's deltas. Trainers are the peers that send them.
+- packet: a serialised, compressed delta or update.
+- residual: the compression error, which is added to a later packet (error feedback).
+- coarse codec: a codec that needs error feedback (int2 and top-k).
+
 If a round has a single delta and the outer optimizer leaves it unchanged, the delta's packet is
-reused as the update. Any other step is encoded, and its compression error (the residual) is added
-to the next step that is encoded. If `codec.error_decay` is set, the reducer stores no residual and
-the trainers handle error feedback instead; see `delta_tracker`. This module does no I/O.
+reused as the update. Any other step is encoded, and its residual is added to the next encoded step.
+If `codec.error_decay` is set, the reducer stores no residual and the trainers handle error feedback
+instead (see `delta_tracker`). This module performs no I/O.
 
 Shapes: N elements per fragment.
 """
@@ -74,13 +81,14 @@ def encode_update(
 
     Args:
         fragment: The fragment that the deltas belong to.
-        manifest: The run's manifest, which specifies the codecs.
+        manifest: The run's configuration, which specifies the codecs.
         update_N: The outer step, fp32. This tensor is overwritten.
         deltas: The deltas from which the step was computed.
         residual: The previous update's residual, which is added to the step.
-        step_fraction: The scale factor that `Clipper` computed for the step.
+        step_fraction: The scale factor that clipping applies to the step.
         limit: The maximum magnitude of the decoded update.
-        is_last: Whether this is the final update, so that no later update can carry a residual.
+        is_last: Whether this is the final update. Its residual would be lost, so a more precise
+            codec is used.
 
     Raises:
         TrainingError: If the step contains infinite or NaN values.
@@ -121,7 +129,9 @@ def encode_update(
 
     if codec not in (EXACT_CODEC, FINE_CODEC) and not manifest.codec.error_decay:
         left_out_N = update_N.sub_(decoded.dense())
-        if carried is not None:  # trainers resend their unapplied deltas, but not the residual
+        # If the step was scaled down, trainers resend the unapplied portion of their deltas.
+        # The unapplied portion of the old residual is not resent, so keep it here.
+        if carried is not None:
             carried.add_to(left_out_N, 1 - kept_fraction)
         residual = encode_packet(fragment, left_out_N, FINE_CODEC)
     elif not is_lone:
@@ -136,9 +146,9 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
 
     Args:
         fragment: The fragment that the delta belongs to.
-        manifest: The run's manifest.
-        is_last: Whether this is the trainer's final delta, so that no later delta can carry the
-            residual of a coarse codec.
+        manifest: The run's configuration, which specifies the codecs.
+        is_last: Whether this is the trainer's final delta. Its residual would be lost, so a more
+            precise codec may be selected.
     """
     if fragment.module in BUFFER_MODULES:
         return EXACT_CODEC
@@ -147,7 +157,8 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
         return FINE_CODEC
     if is_last and needs_final_flush(codec, manifest):
         return DENSE_CODEC
-    # int2 cannot represent zero, so a block spanning two rows would perturb unseen embeddings.
+    # int2 has no zero level. If a quantization block spans two embedding rows, a change to one
+    # token's row would also change the other row, even if that token was never trained.
     if codec == "int2" and _has_blocks_across_tokens(fragment):
         return DENSE_CODEC
     return codec
@@ -174,7 +185,8 @@ def _codec_of_update(fragment: Fragment, manifest: Manifest, delta_codecs: Seque
     smallest = max(smallest, usual, key=_relative_size)
     codec: str = manifest.codec.updates or smallest
 
-    # In a run with a coarse codec, a trainer uses a finer codec only for its final delta.
+    # In a run with a coarse codec, a trainer uses a finer codec only for its final delta. If at
+    # least half of the deltas use one, the run is ending and the update must be precise too.
     num_fine = sum(name not in COARSE_CODECS for name in delta_codecs)
     is_run_ending = needs_final_flush(usual, manifest) and 2 * num_fine >= len(delta_codecs)
     if codec in COARSE_CODECS and is_run_ending:

@@ -1,8 +1,12 @@
 """Outer optimizers, which compute one step from the deltas of a round.
 
-The manifest selects the optimizer. Third-party packages can register optimizers as entry points in
-`ENTRY_POINT_GROUP`; see peers/outer_median for an example. Optimizers are deterministic and run
-only on the reducer. All other peers apply the resulting update.
+The outer step runs separately for each fragment (a group of parameters that is synchronised as a
+unit) on that fragment's reducer (aggregator). All other peers apply the resulting update. A part is
+one expert in a fragment of experts, and otherwise the entire fragment.
+
+The manifest (the run's immutable configuration) selects the optimizer. Optimizers are
+deterministic. Third-party packages can register optimizers as entry points in `ENTRY_POINT_GROUP`;
+see peers/outer_median for an example.
 
 Shapes: n elements per fragment part (see `Fragment.parts`), S state vectors.
 """
@@ -33,13 +37,13 @@ MAX_WEAK_GAIN = 10.0
 
 @dataclass(frozen=True)
 class PeerDelta:
-    """One peer's delta (live weights minus committed weights) with its clipping results.
+    """One peer's delta (local weights minus global weights) with its clipping results.
 
     Attributes:
         sent: The delta as the peer sent it.
-        weight: The peer's fraction of the round's tokens, or of its steps in a sync run. The
-            weights of a round sum to 1. In an async run, clipping reduces the weight, and
-            pretraining also discounts stale deltas.
+        weight: The aggregation weight: the peer's fraction of the round's tokens, or of the round's
+            local steps in a sync run. The weights of a round sum to 1. In an async run, clipping
+            reduces the weight, and pretraining also discounts stale deltas.
         kept: The scale factor that clipping applies to the delta.
     """
 
@@ -129,10 +133,10 @@ class AdaptiveSum(OuterOptimizer):
         total = sum over p of delta_p
         step  = min(1, lr * sum over p of |delta_p|^2 / |total|^2) * total
 
-    A peer that trains on more rows already produces a larger delta, so a weighted mean accounts for
-    its data size twice. The sum approximates training on all rows on one machine, but overshoots if
-    the deltas are correlated. With this rule, orthogonal deltas are summed in full, while identical
-    deltas yield `lr` times one delta.
+    A peer with more examples takes more steps and already produces a larger delta, so a weighted
+    mean would count its data size twice. The sum approximates centralised training, but overshoots
+    if the deltas are correlated. With this rule, orthogonal deltas are summed in full, while
+    identical deltas yield `lr` times one delta.
     """
 
     is_sync_only = True

@@ -1,8 +1,14 @@
 """Runs one round for one fragment: clips the deltas, takes the outer step, encodes the update.
 
-The code is deterministic and does no I/O. Both the reducer and `decentra simulate` call
-`reduce_round`. A "part" of a fragment is one expert, or the whole fragment if it does not hold a
-group of experts.
+Terms:
+- fragment: a group of parameters that is synchronised as a unit.
+- part: one expert in a fragment of experts, and otherwise the entire fragment.
+- reducer: the peer that aggregates a fragment's deltas. Trainers are the peers that send them.
+- slice: one peer's local steps for one round of a synchronous (sync) run.
+- run log: the run's signed, append-only log of updates and membership changes.
+
+Both the reducer and `decentra simulate` call `reduce_round`. This module is deterministic and
+performs no I/O.
 
 Shapes: N elements per fragment, n elements per part, S state vectors of the outer optimizer.
 """
@@ -34,7 +40,7 @@ from decentra.ids import BUFFER_MODULES, PeerId
 
 @dataclass(frozen=True)
 class SliceRound:
-    """Metadata of one round of a sync run, as recorded in the log.
+    """Metadata of one round of a sync run, as recorded in the run log.
 
     Attributes:
         steps: The number of local steps per peer. See `SliceDelta.num_steps`.
@@ -52,15 +58,15 @@ class Round:
     """All inputs of an outer step except the deltas. The model weights are not needed.
 
     Attributes:
-        manifest: The run's manifest.
+        manifest: The run's immutable configuration.
         fragment: The fragment to update.
         optimizer: The outer optimizer.
-        bounds: The clipping context. In a sync run, this is the round's metadata. In an async
-            run, it is a `Clipper`, whose delta history `reduce_round` extends.
-        limit: The maximum update magnitude that the log accepts.
+        bounds: The inputs for clipping: the round's metadata in a sync run, or a `Clipper` in an
+            async run. `reduce_round` modifies the `Clipper`'s delta history in place.
+        limit: The maximum update magnitude that the run log accepts.
         allowed: The peers that the organiser has exempted from clipping.
-        active_fraction: The fraction of trainers scheduled for this round, if they take turns.
-        residual: The compression error of the previous update, encoded as a packet.
+        active_fraction: The fraction of trainers scheduled for this round (partial participation).
+        residual: The encoded compression error of the previous update, for error feedback.
         state_SN: The optimizer state, fp32, or None before the first step.
     """
 
@@ -136,7 +142,8 @@ def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDelt
         return ClippedDeltas(_clip_slices(current, current.bounds, deltas))
     if current.manifest.is_pretraining:  # fine-tuning does not down-weight slow peers
         ages = current.bounds.record_round(deltas)
-        # Floor the age so that a trainer cannot gain weight by sending out of turn.
+        # A delta's weight is divided by its age in rounds. Floor the age, so that a trainer cannot
+        # gain weight by sending deltas more often than it is scheduled to.
         min_age = round(1 / current.active_fraction)
         deltas = {peer: replace(deltas[peer], age=max(ages[peer], min_age)) for peer in deltas}
     if current.manifest.outer.clipping:

@@ -1,18 +1,25 @@
-"""Clips the deltas of one round of a sync run. The code is stateless and does no I/O.
+"""Clips the deltas of one round of a synchronous run.
 
-A slice is the sequence of local steps that a peer runs in one round. Each delta is scaled down
-until it satisfies three bounds. The clipped portion is discarded, which is recorded in the log.
+Clipping limits the effect of a faulty or malicious peer on the update. It runs separately for each
+fragment (a group of parameters that is synchronised as a unit), and for each expert within a
+fragment. A slice is one peer's local steps for one round. This module is stateless and performs no
+I/O.
 
-1. Absolute limit: the norm cannot exceed what Adam can produce in the slice at the run's learning
-   rate.
+Each delta is scaled down until it satisfies three bounds. The clipped portion is discarded, and the
+run log records the clipping.
+
+1. Absolute limit: the norm cannot exceed what Adam can produce in the peer's local steps at the
+   run's learning rate.
 2. Median bound: the norm is at most twice the median norm. This bound grows if the peer ran more
    steps than the median peer.
-3. Direction bound: if the delta points against peers that together ran at least as many steps, its
-   norm is at most the median norm, and it may cancel at most a quarter of their shared progress.
+3. Direction bound: a delta that points against the other deltas is clipped to the median norm, and
+   may cancel at most a quarter of their shared progress. A peer that ran more than half of the
+   round's steps is exempt from this bound.
 
-The median is computed over the deltas with at least one step. If there are fewer than three of
-these, only the absolute limit applies to them. A zero-step delta does not affect the median, so all
-bounds apply to it as long as at least one delta has steps.
+The median is computed over the peers that ran at least one step. If there are fewer than three such
+peers, only the absolute limit applies to them. A peer that ran no steps may still send the
+compression error of earlier rounds. All three bounds apply to such a delta, provided that another
+peer ran at least one step.
 
 Shapes: n elements per fragment part (see `Fragment.parts`), T tensors per part.
 """
@@ -47,8 +54,10 @@ STEPS_EXPONENT = 0.75
 # The typical and maximum change of a weight per Adam step, as multiples of the learning rate.
 USUAL_STEP = 0.5
 MAX_STEP = 4.0
-MAX_UNDONE = 1 / 4
-CHANCE_DEVIATIONS = 3  # the cosine of random vectors has a standard deviation of 1 / sqrt(n)
+MAX_UNDONE = 1 / 4  # the fraction of the other peers' progress that one delta may cancel
+# Cosine similarities within this many standard deviations of 0 are treated as noise. For random
+# vectors, the standard deviation is 1 / sqrt(n).
+CHANCE_DEVIATIONS = 3
 
 
 @dataclass(frozen=True)
@@ -95,7 +104,8 @@ def kept_fractions(
     # If the count is even, drop the smallest norm to select the upper median.
     votes = sorted((norms[peer] for peer in voters), key=Tensor.norm)[1 - len(voters) % 2 :]
     usual_steps = median_high(deltas[peer].num_steps for peer in voters)
-    # Peers that have memorised their data send tiny deltas, so the median norm needs a floor.
+    # Peers that have memorised their data send tiny deltas. Floor the median norm, so that they do
+    # not cause the deltas of peers that are still learning to be clipped.
     min_rms = USUAL_STEP * (peak_lr or 0.0) * (1 - progress) * usual_steps**STEPS_EXPONENT
     usual = UsualLength.of(part, votes, min_rms)
     for peer in bounded:

@@ -1,7 +1,8 @@
 """Amplifies the weak directions of a step, meaning the directions with small singular values.
 
-The code is deterministic and does no I/O. For experiments, see tests/bench/LOG.md,
-"2027-01-01: a rule for own loops".
+The whitened outer optimizers (see `optimizers`) apply this to the aggregated delta of each weight
+matrix. Local training makes the least progress along these directions. This module is deterministic
+and performs no I/O. tests/bench/LOG.md records the experiments.
 
 Shapes: R rows and C columns per block, K = min(R, C), L = max(R, C).
 """
@@ -15,9 +16,10 @@ from torch import Tensor
 
 # Matrices are processed in blocks of rows, which bounds the compute cost per element.
 MAX_BLOCK_ROWS = 128
-# A direction that dominates a block is amplified by a fraction of less than 1 / DAMPING.
+# A dominant singular value s grows by less than s / DAMPING.
 DAMPING = 10.0
-# If the original step reaches the optimum, the amplified step still halves the distance to it.
+# Bounds the overshoot. If the original step would land exactly on the optimum, the amplified step
+# still halves the distance to the optimum.
 MAX_ADDED_FRACTION = 0.5
 
 

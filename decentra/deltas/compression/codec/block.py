@@ -1,5 +1,8 @@
 """The int8, int4 and int2 codecs: block-wise absmax quantization (arXiv 2110.02861, section 2.1).
 
+A codec encodes one section of a packet (a serialised delta or update). Its input is the flat vector
+of a fragment (a group of parameters) and the (start, length) spans of the tensors to encode.
+
 Each block of 128 values shares one scale, and a value is decoded as its quantization level times
 that scale. Streaming DiLoCo (arXiv 2501.18512, section 2.4) found 4 bits sufficient for deltas.
 
@@ -14,7 +17,7 @@ Levels are packed starting from the least significant bits. Unused bits of the l
 The code mixes numpy and torch operations on shared memory, because numpy has much lower per-call
 overhead while torch is faster at broadcasting a scale over a block.
 
-Shapes: N elements per fragment, n elements per section or per chunk of one, M blocks, B = 128.
+Shapes: N elements per fragment, n elements per section or processing chunk, M blocks, B = 128.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from decentra.ids import Buffer
 
 BLOCK_ELEMENTS = 128
 
-# The minimum scale has a finite reciprocal and is not subnormal, which would lose precision.
+# Smaller scales could be subnormal, which loses precision, or have an infinite reciprocal.
 _MIN_SCALE = 2.0**-125
 # The offset that makes a level unsigned, per bit width.
 _ZERO_POINT = {4: 8.0, 2: 1.5}
@@ -54,13 +57,13 @@ class BlockCodec:
     """Quantizes each block symmetrically, with scale = absmax / `levels`.
 
     Attributes:
-        name: The codec's name in the manifest.
+        name: The codec's name in the run's configuration.
         code: The codec's identifier in packet headers.
         bits: The number of bits per value: 8, 4 or 2.
-        levels: The level to which a block's absmax is mapped before clamping. For 2 bits it is 3,
-            although the highest level is 1.5. This clips the largest value to half its size but
-            minimises the squared error for normally distributed values.
-        is_coarse: See `Codec`.
+        levels: The divisor in scale = absmax / `levels`. int2 uses 3, although its highest level is
+            1.5, so values above absmax / 2 are clipped. This minimises the squared error for
+            normally distributed values.
+        is_coarse: Whether the quantization error is large enough to require error feedback.
     """
 
     name: str
@@ -237,7 +240,7 @@ class QuantizedValues:
 
 
 def _word_dtype(bits: int) -> str:
-    """Returns the unsigned dtype that holds the levels of one packed byte at one byte per level."""
+    """Returns the unsigned dtype of one packed byte after unpacking to one byte per level."""
     return f"<u{8 // bits}"
 
 

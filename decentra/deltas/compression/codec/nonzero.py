@@ -1,9 +1,12 @@
 """A lossless fp32 codec for model buffers that omits all-zero blocks.
 
-It is not known in advance which buffers change during training. With this codec, a constant buffer
-costs one bit per 128 values. A section starts with a bitmask that has one bit per block, most
-significant bit first, followed by the little-endian fp32 values of the blocks whose bit is set.
-The last block may be shorter than 128 values.
+It is not known in advance which buffers change during training, so constant buffers are sent too.
+Their deltas are zero, and cost only one bit per block of 128 values.
+
+A codec encodes one section of a packet (a serialised delta or update). Its input is the flat vector
+of a fragment (a group of parameters) and the (start, length) spans of the tensors to encode. The
+section starts with a bitmask that has one bit per block, most significant bit first. The non-zero
+blocks follow as little-endian fp32 values. The last block may be shorter than 128 values.
 
 Shapes: N elements per fragment, n elements per section, M blocks, K values in non-zero blocks.
 """
@@ -31,7 +34,7 @@ from decentra.ids import Buffer
 class NonzeroBlocks:
     """A lossless codec that omits all-zero blocks.
 
-    It has the same name and code as `Fp32`. The fragment determines which of the two is used.
+    It has the same name and code as `Fp32`, and replaces that codec for fragments of buffers.
     """
 
     name = "fp32"

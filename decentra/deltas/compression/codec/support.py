@@ -1,11 +1,14 @@
-"""Encodes the support of a sparse section, meaning the selected positions in each chunk.
+"""Compresses the positions of the values that top-k sparsification keeps.
+
+The top-k codec (`topk`) splits a delta into chunks of 4096 values and keeps k values per chunk. The
+positions of the kept values are called the support.
 
 The gap before each position is stored as one byte, and the bytes are Huffman-coded (deflate without
 string matching). A gap of 255 or more is prefixed with one escape byte per multiple of 255.
 
-On deltas of a 10.8M-parameter model, this encoding is 1 to 2% smaller than log2 binomial(4096, k)
-bits, the entropy of a uniformly random support, because some matrix rows change more than others.
-Modelling the rows explicitly reduced the packet size by another 4% but required 300 lines of code.
+A uniformly random support needs log2 binomial(4096, k) bits per chunk. Real positions cluster in
+the matrix rows that change most, so this encoding is 1 to 2% smaller than that (measured on a
+10.8M-parameter model).
 
 Shapes: M chunks, K selected positions across all chunks.
 """

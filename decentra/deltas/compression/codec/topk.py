@@ -4,11 +4,13 @@ This is the chunk-wise top-k of SparseLoCo (arXiv 2508.15706), with one bit per 
 two. Each value is decoded as its sign times the chunk's scale, which is the mean magnitude of the
 kept values. The caller is responsible for error feedback.
 
-A section has the following layout:
+A codec encodes one section of a packet (a serialised delta or update). Its input is the flat vector
+of a fragment (a group of parameters) and the (start, length) spans of the tensors to encode. A
+section has the following layout:
 
     2 bytes per chunk       the upper 16 bits of the fp32 scale, little-endian
     1 bit per kept value    1 if the value is negative
-    the kept positions      see `support`
+    the kept positions      Huffman-coded gaps (see the `support` module)
 
 Chunks never cross tensor boundaries. If a tensor's last chunk is shorter, k is reduced in
 proportion, to a minimum of 1.
@@ -93,7 +95,7 @@ class TopK:
 
     @property
     def name(self) -> str:
-        """The codec's name in the manifest."""
+        """The codec's name in the run's configuration."""
         return f"topk{self.kept_per_chunk}"
 
     def max_size(self, spans: Spans) -> int:
