@@ -1,10 +1,10 @@
 """Peer-to-peer networking: requests between peers, on top of hivemind's libp2p daemon and DHT.
 
     exchange               client and server for requests between peers
-    download               blob downloads with failover between sources
+    download               downloads of content-addressed files, with failover between sources
     messages, framing      wire format of requests and responses
     network                connection pool of libp2p streams
-    service_pipe           tunnel to the averaging service of a host without an open port
+    service_pipe           tunnel to the gRPC coordinator of a host without an open port
     records                peer discovery through DHT records
     p2p/                   the underlying libp2p daemon and DHT node
 

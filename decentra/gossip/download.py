@@ -1,4 +1,8 @@
-"""Downloads content-addressed blobs with failover between sources, for peers and read-only clients.
+"""Downloads content-addressed blobs, with failover between sources.
+
+A blob is a file that is identified by its digest (hash), such as an update or the weights of one
+fragment (a group of parameters). A source is a peer that may have the blob. Both peers and
+read-only clients use this module.
 
 After a failure, the download resumes from the same offset at the next source. The digest is
 verified before the blob is returned. A source that is too slow or sends corrupt data is put into
@@ -21,8 +25,8 @@ from decentra.protocol.requests import GetBlob, TakeChunk
 from decentra.protocol.sources import Backoff
 
 MAX_PARTIAL_BLOBS = 8  # Number of interrupted downloads retained for resumption.
-# Number of copies of a blob per source that count as progress. This is more than one because
-# corrupt data from another source can force a correct source to restart.
+# A source's bytes count as progress up to this multiple of the blob size. An honest source may have
+# to send a blob twice, because corrupt data from another source forces a restart.
 MAX_COUNTED_COPIES = 2
 
 # Sends one blob request over gRPC or libp2p.
@@ -77,8 +81,8 @@ class Downloader:
             request: Request that identifies the blob.
             max_bytes: Maximum blob size. Larger responses are rejected.
             sources: Peers to try, in order.
-            num_waited_for: Number of leading sources that may block until the blob is available
-                (see `GetBlob`).
+            num_waited_for: The first `num_waited_for` sources may delay their response while they
+                are still downloading the blob themselves. The others respond immediately.
 
         Raises:
             Refused: If every source reports that it does not have the blob.

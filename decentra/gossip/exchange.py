@@ -1,8 +1,12 @@
-"""Client and server for requests between peers. This module contains no training round logic.
+"""Client and server for requests between peers.
+
+Peers use these requests to upload deltas, download updates and weights, and query each other's
+status or run log (the signed log of updates and membership changes). The request types are defined
+in `protocol.requests`.
 
 A stream carries one request at a time and is reused afterwards. The transport authenticates both
-sides, and the first frame contains the caller's credentials. The request types are defined in
-`protocol.requests`.
+sides, and the first frame contains the caller's credentials. The server charges each caller's
+streams and CPU time to a quota, whose owner is called the holder.
 """
 
 from __future__ import annotations
@@ -26,9 +30,10 @@ from decentra.runtime.transport.budget import Budget
 
 MAX_INTRODUCTION_BYTES = 8 << 10  # Maximum input parsed from an unauthenticated caller.
 MAX_CHUNK_BYTES = log.MAX_ENTRY_BYTES + log.MAX_HEADER_BYTES
-# Limits on inbound streams. A peer needs eight for concurrent downloads and a few for other calls.
+# Inbound streams per quota holder. A peer needs eight for concurrent downloads and a few for other
+# requests.
 MAX_HOLDER_STREAMS = 24
-STREAMS_PER_PLACE = 12
+STREAMS_PER_PLACE = 12  # The total stream limit grows by this much per allowed peer (`max_peers`).
 
 CheckCaller = Callable[[PeerId, bytes], Party]  # Raises if the credentials are invalid.
 _BROKEN = (TimeoutError, OSError, asyncio.IncompleteReadError)
@@ -61,13 +66,14 @@ class Exchange:
     ) -> None:
         """Sends one request and streams the response to `take`.
 
-        Unless there is an upload, the caller must enforce a timeout for the start of the response.
+        Without `upload`, this method waits indefinitely for the response to start, so the caller
+        must apply a timeout.
 
         Args:
             peer: The peer to send the request to.
             request: The request message.
             take: Callback that receives each response chunk. It may raise to abort the request.
-            upload: Payload bytes of the packets listed in the request, if any.
+            upload: The serialised deltas to send after the request, if any.
         """
         if self.network is None:
             raise Unreachable("this peer can only connect to the host")
@@ -94,7 +100,7 @@ class Exchange:
             raise Refused(answer.refusal)
 
     async def ask(self, peer: PeerId, request: GetLog | GetSwarm) -> list[bytes]:
-        """Sends a log or swarm query and returns the response chunks, with size and time limits."""
+        """Requests a peer's run log or status and returns the chunks, with size and time limits."""
         chunks: list[bytes] = []
         num_bytes = 0
 
@@ -131,9 +137,9 @@ class _ServedStream:
 class StreamServer:
     """Serves requests from other peers, enforcing per-peer quotas and revocations.
 
-    While the host is offline, a peer cannot determine which peers are active in the run. Every
-    trainer and storage peer therefore gets its own quota, and only the total stream limit depends
-    on `max_peers`.
+    Every caller except read-only observers gets its own quota. Quotas are not restricted to the
+    currently active peers, because that set is unknown while the host is offline. `max_peers` only
+    determines the total stream limit.
 
     Args:
         local: Handler that produces the responses.
@@ -186,8 +192,8 @@ class StreamServer:
     async def _answer_all(self, served: _ServedStream, stream: PeerStream) -> None:
         """Reads and serves requests in a loop.
 
-        The stream remains usable after a rejection because the request has been read in full,
-        unless the caller lacks permission to upload.
+        A rejected request has normally been read in full, so the stream remains usable. The
+        exception is an upload from a caller that is not permitted to upload.
         """
         party = served.party
 

@@ -1,4 +1,9 @@
-"""Peer-to-peer stream messages that supplement the requests in `protocol.requests`."""
+"""Messages for authentication and responses on a stream between two peers.
+
+The caller opens a stream with an `Introduction` and then sends requests, which are defined in
+`protocol.requests`. The server answers each request with zero or more `Chunk` messages, followed by
+one `Reply`.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A pool of libp2p streams to other peers. It implements `ports.Network`.
 
-Streams are reused because opening a stream requires a handshake and a round trip through two
-daemons.
+Streams are reused because opening a stream requires a handshake and a round trip through the libp2p
+daemons of both peers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The network interface used by `Exchange`, implemented by both libp2p and the simulator."""
+"""The abstract interface for opening byte streams to other peers.
+
+`exchange.Exchange` sends requests between peers through this interface. `network.GossipNetwork`
+implements it with libp2p, and the simulator provides its own implementation.
+"""
 
 from __future__ import annotations
 

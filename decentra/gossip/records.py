@@ -1,11 +1,12 @@
 """Publishes and looks up the DHT records used for peer discovery.
 
-Each publisher has one expiring record per run. The record is signed with the publisher's identity
-key, so no other node can replace it. A record is only a hint, and the peer must still present a
-signed log.
+Each peer publishes one expiring record per run. The record contains the peer's addresses and its
+position in the run log (the signed, append-only log of updates and membership changes). It is
+signed with the peer's identity key, so no other node can replace it. The position is only a hint:
+the peer must still present the signed log entries.
 
-Because a record includes the peer's log position, it is encrypted with a key derived from the
-invite. The DHT nodes that store the record can only see the publisher's id.
+Records are encrypted with a key derived from the invite, so that the log position does not reveal
+the run's progress. The DHT nodes that store a record can only see the publisher's id.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ async def publish_contact(
 
     Args:
         node: The p2p node that publishes the record.
-        invite: The run's invite, from which the DHT key and the encryption key are derived.
+        invite: The run's invite, used to derive the DHT key and the encryption key.
         addresses: The peer's addresses. The list is truncated if the record would be too large.
         position: Index of the peer's latest log entry.
 
@@ -64,9 +65,9 @@ async def lookup_contacts(
 
     Args:
         node: The p2p node that performs the lookup.
-        invite: The run's invite, from which the DHT key and the encryption key are derived.
-        is_thorough: If True, queries all nodes near the key, each of which returns all its
-            records. If False, uses the first node that has any records, which may be this node.
+        invite: The run's invite, used to derive the DHT key and the encryption key.
+        is_thorough: If True, collects the records from all nodes near the key. If False, uses the
+            first node that has any records, which may be this node.
 
     Raises:
         Unreachable: If the DHT does not respond.
@@ -85,7 +86,7 @@ async def lookup_contacts(
 
 
 def contacts_key(invite: Invite) -> str:
-    """Returns the DHT key of a run's peers, which cannot be derived from the public run id."""
+    """Returns the DHT key of a run's records. The public run id is not enough to derive it."""
     return "peers/" + _derive("decentra contacts: DHT key", invite).hex()
 
 

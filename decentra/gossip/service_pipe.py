@@ -1,9 +1,12 @@
-"""Tunnels connections to the averaging service over p2p streams, for hosts without an open port.
+"""Tunnels gRPC connections to the host's service over libp2p streams.
+
+The service is the coordinator (a gRPC server) on the host. If the host has no open port, for
+example behind NAT, peers reach the service through a libp2p relay:
 
     gRPC client -> Unix socket -> p2p stream, direct or relayed -> the service's `Listener`
 
-Each tunnel (a "pipe") only copies bytes, so the service's pinned TLS remains end-to-end. Importing
-hivemind takes several seconds, so it is deferred until a relayed address is first used.
+Each tunnel (a "pipe") only copies bytes, so TLS remains end-to-end. Importing hivemind takes
+several seconds, so it is deferred until a relayed address is first used.
 """
 
 from __future__ import annotations
@@ -37,8 +40,8 @@ async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], N
 
     Args:
         node: The host's p2p node.
-        accept: Callback that takes ownership of a client socket. Its second argument is the key
-            under which the client's quota is tracked.
+        accept: Callback that takes ownership of a client socket. Its second argument is the
+            client's peer id, which is used as the quota key.
     """
 
     async def handle(peer: PeerId, stream: Stream) -> None:
@@ -53,7 +56,7 @@ async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], N
 
 
 class ServicePipes:
-    """The client side of the pipes. It uses a temporary outbound-only node until `use_node`."""
+    """The client side of the pipes. Uses a temporary p2p node until `use_node` is called."""
 
     def __init__(self) -> None:
         self._node: GossipNode | None = None

@@ -15,7 +15,7 @@ from decentra.runtime.transport.hostnames import MAX_PORT, multiaddress, normali
 from decentra.runtime.transport.reach import Scope, scope_of
 
 MAX_ADDRESS_CHARS = 300
-MAX_ADDRESSES = 16  # Per peer, so that a malicious peer cannot trigger dials to many machines.
+MAX_ADDRESSES = 16  # Per peer, so that a forged address list cannot cause many dials.
 
 _DIAL_ORDER = ("ip4", "dns4", "dns", "ip6", "dns6")  # IPv6 is often broken in home networks
 _EXAMPLE = "/ip4/203.0.113.7/tcp/7410/p2p/12D3KooW..."

@@ -1,4 +1,8 @@
-"""An in-memory address book of the peers that a node can use to join the network."""
+"""An in-memory address book of the peers that a node can use to join the network.
+
+A node pings a sample of these peers to stay connected, even if its bootstrap nodes are offline. A
+node is attached while at least one of them responds.
+"""
 
 from __future__ import annotations
 

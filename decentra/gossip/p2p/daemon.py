@@ -2,7 +2,8 @@
 
 The `node` module restarts the daemon and runs the DHT on top of it. p2pd does not limit
 connections, so a connection flood degrades peer-to-peer traffic. Quotas only apply to the streams
-that p2pd passes to this process.
+that p2pd passes to this process. An inbound stream is "unadmitted" (unauthenticated) and subject to
+strict limits until its handler calls `Daemon.exempt`.
 """
 
 from __future__ import annotations
@@ -47,8 +48,9 @@ MAX_UNADMITTED_STREAMS = 128
 MAX_UNADMITTED_STREAMS_PER_PEER = 16
 
 RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"
-# p2pd only applies the relay flags if its startup is not preempted (see `relay.start_relay`). A
-# single thread, infrequent garbage collection and coarse timers (50 ms on Linux) make this likely.
+# A race condition at startup can make p2pd ignore the relay flags (see `relay.start_relay`). The
+# race is less likely with a single thread, infrequent garbage collection and coarse timers (50 ms
+# on Linux), which this script sets.
 _RELAY_SCRIPT = """
 echo 50000000 2>/dev/null >/proc/self/timerslack_ns
 export GOMAXPROCS=1 GOGC=400
@@ -153,7 +155,7 @@ class Daemon:
         return cls(p2p, listen, socket_folder)
 
     async def stop_relaying(self) -> None:
-        """Disables the limited public relay that p2pd always starts regardless of its flags."""
+        """Disables the default public relay, which p2pd starts regardless of its flags."""
 
         async def refuse(_info: Any, _reader: Any, writer: asyncio.StreamWriter) -> None:
             writer.close()
@@ -169,7 +171,7 @@ class Daemon:
         finally:
             shutil.rmtree(self._socket_folder, ignore_errors=True)
 
-    # ---------------------------------------------------------------- the process
+    # ---------------------------------------------------------------- Process management
 
     @property
     def pid(self) -> int:
@@ -207,7 +209,7 @@ class Daemon:
         ordered = sorted(dict.fromkeys(addresses), key=lambda address: address.is_loopback)
         return tuple(str(address) for address in ordered)
 
-    # ---------------------------------------------------------------- other peers
+    # ---------------------------------------------------------------- Connections
 
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
         """Connects to `peer`, or returns immediately if it is already connected.
@@ -276,7 +278,7 @@ class Daemon:
         response = await self._request(request, CONTROL_S, _NO_ANSWER)
         return response.peers
 
-    # ---------------------------------------------------------------- streams
+    # ---------------------------------------------------------------- Streams
 
     async def open_stream(self, peer: PeerId, protocol: str, timeout_s: float) -> Stream:
         """Opens a stream to the `protocol` handler of `peer`. The caller must close the stream."""
@@ -313,7 +315,7 @@ class Daemon:
         """Removes the default limits from an inbound stream whose handler enforces its own."""
         self._unadmitted_streams.discard(stream)
 
-    # ---------------------------------------------------------------- the control socket
+    # ---------------------------------------------------------------- Control socket
 
     async def _request(self, request: Any, timeout_s: float, failure: str) -> Any:
         response, stream = await self._request_with_stream(request, timeout_s, failure)
@@ -323,7 +325,7 @@ class Daemon:
     async def _request_with_stream(
         self, request: Any, timeout_s: float, failure: str
     ) -> tuple[Any, Stream]:
-        """Returns p2pd's response, and the open control connection on which it arrived."""
+        """Sends a request to p2pd, and returns the response and the open control connection."""
         async with _p2pd_call(failure, timeout_s):
             reader, writer = await asyncio.open_unix_connection(
                 self._control_path, limit=READ_BUFFER_BYTES

@@ -1,7 +1,8 @@
 """Extends hivemind's DHT protocol with limits on storage, lookups and routing table size.
 
-Any node may use the DHT, so every sender is treated as untrusted. The limits do not apply to
-records that this node publishes itself.
+Peers use the DHT to discover each other. All peers of a run store their records under one key, each
+under its own subkey. Any node may use the DHT, so every sender is treated as untrusted. The limits
+do not apply to records that this node publishes itself.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from decentra.protocol import timing
 from decentra.runtime.transport.budget import Budget
 
 MAX_RECORDS = 2048  # About 4 MB in total at `guard.MAX_RECORD_BYTES` per record.
-MAX_RECORDS_PER_ADDRESS = 32  # Low enough that one address cannot fill all subkeys of a key.
+MAX_RECORDS_PER_ADDRESS = 32  # Per IP address, so that one sender cannot fill a key's subkeys.
 MAX_UNFINISHED_STORES = 16
 MAX_ROUTES = 1024
 # Responses up to this size are always sent. Larger responses are rate-limited per time window.
@@ -177,8 +178,8 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
     def _validate_dictionary(self, key_bytes: bytes, dictionary: DictionaryDHTValue) -> bool:
         """Removes invalid records from a response and returns whether any records remain.
 
-        hivemind would discard the entire response. However, a correct node may store a third-party
-        record that fails validation locally, for example because of clock skew.
+        hivemind would discard the entire response. However, an honest node may return another
+        peer's record that fails validation here, for example because of clock skew.
         """
         for subkey, (value, expires_at_s) in list(dictionary.items()):
             record = DHTRecord(key_bytes, self.serializer.dumps(subkey), value, expires_at_s)
@@ -210,7 +211,8 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
         present = self._subkeys_of(key).get(subkey)
         if present is not None and present.expiration_time >= record.expiration_time:
             return False
-        # A record stays charged to its first sender, so other nodes cannot cause its eviction.
+        # A record stays in its first sender's quota. Otherwise, an attacker could resend the record
+        # to move it into the attacker's quota, and then fill that quota to evict it.
         place = (key, subkey)
         has_room = self._records.renew(place)
         if not has_room:

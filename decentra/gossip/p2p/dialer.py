@@ -185,7 +185,7 @@ class Dialer:
         with suppress(Unreachable):  # On failure, the initiating peer falls back to the relay.
             await self._daemon.connect(peer, addresses, timeout_s)
 
-    # ---------------------------------------------------------------- dial-back
+    # ---------------------------------------------------------------- Dial-back
 
     async def is_reached_by(self, peer: PeerId, timeout_s: float) -> bool:
         """Returns whether a connected peer or relay can reach one of this peer's ports.

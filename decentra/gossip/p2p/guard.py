@@ -135,7 +135,7 @@ class RecordValidator(RecordValidatorBase):  # type: ignore[misc]
 
     def validate(self, record: DHTRecord) -> bool:
         """Returns whether a record is within the limits and has a valid signature, if required."""
-        # Keys are stored as integers, so a key with the wrong length would alias another key.
+        # Keys are stored as integers, so a key with leading zeros would alias a shorter key.
         if len(record.key) != DHTID.HASH_NBYTES:
             return False
         if len(record.key) + len(record.subkey) + len(record.value) > MAX_RECORD_BYTES:

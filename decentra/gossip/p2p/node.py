@@ -1,5 +1,9 @@
 """The local p2p node, which supervises one libp2p daemon (p2pd) and one DHT node.
 
+Peers use the node to discover each other through the DHT and to open streams to each other. A
+bootstrap node is a public entry point to the network. It can also act as a relay, which forwards
+connections to peers behind NAT that have registered with it (a reservation).
+
 While the node is open, background tasks do the following:
 
 - Restart p2pd if it crashes, hangs, uses too much memory or cannot reach any peer.
@@ -45,7 +49,7 @@ from decentra.runtime.transport.relay_limits import RelayLimits
 
 MAX_CLOCK_SKEW_S = 3.0  # DHT nodes reject peers with a larger clock skew.
 MIN_WELL_CONNECTED_PEERS = 2
-# p2pd uses 62 MB when idle. Untrusted peers can grow its memory, which only a restart releases.
+# p2pd uses 62 MB when idle. Untrusted peers can make it grow, and only a restart frees memory.
 MAX_DAEMON_MEMORY_BYTES = 512 << 20
 MAX_RENEW_S = 300.0  # Equals p2pd's maximum dial backoff.
 
@@ -60,10 +64,10 @@ class Timing:
         max_missed_pings: Number of consecutive failed health checks that trigger a p2pd restart.
         connect_s: Timeout for connecting to a peer.
         refresh_s: Interval between pings to known peers once enough peers are connected.
-        routes_s: Interval between DHT routing table refreshes, each of which queries many nodes.
-        renew_s: Time without any connection after which p2pd is restarted, provided that a known
-            peer has an open port. A restart clears p2pd's dial backoff of up to 5 minutes. The
-            time doubles after each restart that does not restore connectivity.
+        routes_s: Interval between DHT routing table refreshes. A refresh queries many nodes.
+        renew_s: p2pd is restarted after this time without any connection, provided that a known
+            peer has an open port. A restart clears p2pd's dial backoff of up to 5 minutes. The time
+            doubles after each restart that does not restore connectivity.
         retry_s: Initial retry delay after a failure. It doubles with each consecutive failure.
         retry_max_s: Maximum retry delay. It is short because a peer behind NAT cannot be dialled,
             so its own retries determine how quickly it reconnects after an outage.
@@ -258,7 +262,7 @@ class GossipNode:
         if self._daemon is not None:
             self._daemon.exempt(stream)
 
-    # ---------------------------------------------------------------- starting and stopping p2pd
+    # ---------------------------------------------------------------- Starting and stopping p2pd
 
     async def _start_daemon(self) -> None:
         if self._relay_limits is None:
@@ -302,7 +306,7 @@ class GossipNode:
         if daemon is not None:
             await daemon.close()
 
-    # ---------------------------------------------------------------- keeping p2pd alive
+    # ---------------------------------------------------------------- Supervision of p2pd
 
     async def _supervise(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -382,7 +386,7 @@ class GossipNode:
         finally:
             exited.cancel()
 
-    # ---------------------------------------------------------------- relays
+    # ---------------------------------------------------------------- Relays
 
     async def _renew_reservations(self) -> None:
         await asyncio.sleep(_jittered(self._reservations.pause_s))
@@ -392,7 +396,7 @@ class GossipNode:
     async def _answer_call_back(self, peer: PeerId, stream: Stream) -> None:
         await self._dialer.answer_call_back(peer, stream, self._timing.connect_s)
 
-    # ---------------------------------------------------------------- staying attached
+    # ---------------------------------------------------------------- Connectivity
 
     async def _stay_attached(self) -> None:
         """Pings known peers periodically, with exponential backoff while no peer responds.

@@ -1,9 +1,10 @@
 """Starts the libp2p daemon (p2pd) as a relay, and requests reservations from relays.
 
-A relay only forwards connections to peers that hold a reservation. p2pd can request reservations
-itself, but it waits an hour before retrying the same relay, for example after a relay restart.
-This module therefore sends the request directly, as a `HopMessage` of libp2p's Circuit Relay v2
-protocol. The relayed traffic itself is handled by p2pd.
+A relay is a public node that forwards connections to peers behind NAT. It only does so for peers
+that have registered with it (a reservation). p2pd can request reservations itself, but it waits an
+hour before retrying the same relay, for example after a relay restart. This module therefore sends
+the request directly, as a `HopMessage` of libp2p's Circuit Relay v2 protocol. The relayed traffic
+itself is handled by p2pd.
 """
 
 from __future__ import annotations
@@ -74,7 +75,8 @@ async def start_relay(start: Callable[[], Awaitable[Daemon]], limits: RelayLimit
     p2pd has a race condition at startup: it starts two relay services concurrently, and the later
     service replaces the earlier. One service uses the configured limits, while the other uses
     libp2p's defaults and resets connections after 128 KiB. The active limits are only visible in
-    a reservation response, so a second p2pd process requests a reservation to verify them.
+    a reservation response, so a second p2pd process (the inspector) requests a reservation to
+    verify them.
 
     Args:
         start: Function that starts p2pd with the flags for `limits`.
@@ -106,7 +108,8 @@ async def start_relay(start: Callable[[], Awaitable[Daemon]], limits: RelayLimit
 
 
 async def _has_limits(relay: Daemon, limits: RelayLimits, inspector: Daemon) -> bool:
-    # The relay dials the inspector, which may be in backoff after the previous attempt.
+    # Dial from the relay, because the inspector may still be backing off from the relay's address
+    # after the previous attempt.
     await relay.connect(inspector.peer_id, inspector.listen, CONTROL_S)
     reply = await _ask(inspector, relay.peer_id, _RESERVE, CONTROL_S)
     limit = _fields_of(reply[_LIMIT_FIELD])

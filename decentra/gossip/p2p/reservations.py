@@ -1,6 +1,8 @@
 """Renews a peer's relay reservations and uses the relays to detect whether it has an open port.
 
-A relay only forwards connections to peers that hold a reservation with it.
+A relay is a public libp2p node that forwards connections to peers behind NAT. It only does so for
+peers that hold a reservation with it. p2pd is the local libp2p daemon. After a failed dial, p2pd
+does not redial that address for up to 5 minutes (backoff), unless it is restarted.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ from decentra.gossip.p2p.relay import reserve
 from decentra.protocol import timing
 from decentra.runtime.system import EventSink
 
-# A reservation is silently lost when p2pd (the libp2p daemon) reconnects to the relay. Frequent
-# renewal restores the reservation and also keeps the router's NAT mapping alive.
+# A reservation is silently lost when p2pd reconnects to the relay. Frequent renewal restores the
+# reservation and also keeps the router's NAT mapping alive.
 RENEW_S = timing.GOSSIP_S
 RETRY_S = RENEW_S / 5
 REPORT_EVERY_S = 6 * RENEW_S
-FIRST_PATIENCE_S = 4 * RETRY_S  # After waiting this long for p2pd's backoff, a restart is faster.
+FIRST_PATIENCE_S = 4 * RETRY_S  # Initial time to wait out p2pd's backoff before restarting it.
 
 
 class Reservations:
@@ -30,7 +32,8 @@ class Reservations:
 
     Attributes:
         relays: Relays at which the peer requests a reservation.
-        is_hidden: Whether the peer has relays and no relay has been able to connect to it directly.
+        is_hidden: Whether the peer appears to have no open port: it has relays, and none of them
+            could connect to it directly.
     """
 
     def __init__(self, relays: Sequence[Address], events: EventSink) -> None:
@@ -60,7 +63,9 @@ class Reservations:
     def forget(self) -> None:
         """Clears the state associated with the p2pd process that has just exited."""
         if self.needs_new_daemon:
-            self._patience_s *= 2  # Restarts do not help if another program uses the relay's port.
+            # Wait longer before the next restart. The open port may belong to a program other
+            # than the relay, and then restarts do not help.
+            self._patience_s *= 2
         self._held.clear()
         self._backing_off_since_s.clear()
 
