@@ -1,9 +1,10 @@
 """Reports the progress of slow commands, so that a terminal shows a new line at least every 10 s.
 
-Code at any level labels its work with `step`, which prints nothing. A command wraps its work in
-`announce`, which starts a thread that prints the innermost step and its elapsed time. A script that
-uses decentra as a library therefore gets these lines only from `decentra.simulate`. `step` and
-`announce` also work as decorators of synchronous functions.
+A step is a labelled block of work, such as "loading the model" (not a training step). Any code can
+open one with `step`, which prints nothing. CLI commands wrap their work in `announce`, which starts
+a thread that prints the innermost step and its elapsed time. In the library API, only
+`decentra.simulate` uses `announce`, so other calls print no such lines. `step` and `announce` also
+work as decorators of synchronous functions.
 
 If stderr is not a terminal, the interval doubles each time the same step name is printed, to keep
 log files short.
@@ -79,7 +80,7 @@ _is_muted = False
 
 @contextmanager
 def step(name: str) -> Iterator[None]:
-    """Labels the work done in a block. `name` must not contain text from a run or a peer."""
+    """Labels the work done in a block. `name` is printed unescaped, so it must be trusted text."""
     entry = Step(name, time.monotonic())
     _steps.append(entry)
     try:
@@ -89,7 +90,7 @@ def step(name: str) -> Iterator[None]:
 
 
 def set_progress(progress: str) -> None:
-    """Sets the innermost step's progress text, which must not come from a run or a peer."""
+    """Sets the innermost step's progress text. It is printed unescaped, so it must be trusted."""
     current = current_step()
     if current is not None:
         current.progress = progress
@@ -126,8 +127,8 @@ def print_line(line: str) -> None:
 def announce(name: str) -> Iterator[None]:
     """Opens a `step`, and prints slow steps to stderr while it is open. Must not be nested.
 
-    The printing thread exits with the block, so the process can safely fork a sidecar between two
-    such blocks.
+    The printing thread exits with the block, so the process can safely fork between two such
+    blocks.
     """
     has_ended = threading.Event()
     thread = threading.Thread(target=_print_steps, args=(has_ended,), name="steps", daemon=True)
@@ -154,7 +155,8 @@ def _print_steps(has_ended: threading.Event) -> None:
             logged[current.name] += 1
         current.is_announced = True
         _printed_at = now
-        # Bypass `sys.stderr`: it has a lock, and `hub.limits` forks while this thread runs.
+        # Bypass `sys.stderr` and its lock. `hub.limits` forks while this thread runs, and the child
+        # would deadlock if it inherited the lock in a held state.
         with suppress(OSError):  # a closed terminal must not abort the command
             os.write(2, f"{current.describe(now)}\n".encode())
 

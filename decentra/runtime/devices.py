@@ -1,8 +1,9 @@
 """Queries and configures this machine's accelerators through torch.
 
-This is the only module that queries them. It reports hardware properties, and `devices.plan` makes
-the decisions. Querying an accelerator initialises its driver, after which the process must not fork
-a sidecar.
+This is the only module that queries accelerators. It reports hardware properties, and
+`devices.plan` decides how to train on them. Querying an accelerator initialises its driver, which
+makes forking unsafe. A process must therefore fork its sidecar (the networking process next to the
+trainer) before it calls these functions.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class Accelerator:
 
     @property
     def has_flash_attention(self) -> bool:
-        """Whether the device can train with flash attention, assumed for non-Apple bf16 GPUs."""
+        """Whether flash attention is available. This is assumed for all non-Apple bf16 GPUs."""
         return self.has_bf16 and not self.device.startswith("mps")
 
 

@@ -1,4 +1,8 @@
-"""Runs a process's asyncio main under uvloop, with its signals and background tasks."""
+"""Runs a process's main coroutine under uvloop, and manages signals and background tasks.
+
+The host, the peers and their sidecars all use these helpers. A sidecar is the networking process
+next to a training process (the trainer).
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ _PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 
 
 class StopRequest:
-    """A request for a long-running main to shut down, set by the first Ctrl-C or SIGTERM.
+    """A request for a graceful shutdown, set by the first Ctrl-C or SIGTERM.
 
     Attributes:
         event: Set once the request is made.
@@ -42,7 +46,7 @@ class StopRequest:
         self._callback: Callable[[str], object] = lambda _reason: None
 
     def on_stop(self, leave: Callable[[str], object]) -> None:
-        """Replaces the callback, which receives the reason. Calls it now if already stopped."""
+        """Sets the shutdown callback, and calls it immediately if shutdown was requested."""
         self._callback = leave
         if self.event.is_set():
             leave(self.reason)
@@ -64,8 +68,8 @@ def run_main(main: Callable[[StopRequest], Awaitable[T]], *, is_sidecar: bool = 
     Args:
         main: The coroutine function to run. It receives the `StopRequest`.
         is_sidecar: Whether to ignore SIGTERM. systemd and Slurm send it to all processes of a peer
-            simultaneously, but the trainer needs its sidecar for a final exchange. The sidecar
-            exits when its trainer does.
+            simultaneously, but the trainer still needs its sidecar to leave the run cleanly. The
+            sidecar exits when its trainer does.
     """
 
     async def main_with_signals() -> T:
@@ -74,7 +78,8 @@ def run_main(main: Callable[[StopRequest], Awaitable[T]], *, is_sidecar: bool = 
         for number, signal_name in interrupts.handled_signals().items():
             loop.add_signal_handler(number, _on_signal, stop, signal_name)
         if is_sidecar:
-            loop.add_signal_handler(signal.SIGTERM, lambda: None)  # p2pd would inherit SIG_IGN
+            # Use a no-op handler, because the libp2p daemon (a child) would inherit SIG_IGN.
+            loop.add_signal_handler(signal.SIGTERM, lambda: None)
         return await main(stop)
 
     try:
@@ -210,8 +215,8 @@ def locked_dir(
             f"{in_use_message} (state directory {path} is in use by another process)"
         ) from None
     except OSError as error:
-        # Some network file systems do not support locks. The service still rejects a second peer
-        # with the same key.
+        # Some network file systems do not support locks. Continuing without one is acceptable,
+        # because the host rejects a second peer with the same key.
         if error.errno not in (errno.ENOLCK, errno.EOPNOTSUPP):
             raise ConfigError(
                 f"state directory {path}: {error.strerror}; choose another with --dir"

@@ -1,6 +1,8 @@
-"""Defines the events that are shown to users, and their messages for trainers and for the host.
+"""Defines which events are shown to users, and the messages for trainers and for the host.
 
-Events that are not listed in `EVENTS` are logged at debug level.
+An event is a structured log record with a name and fields. A trainer is a peer that runs a training
+loop. The message templates are formatted with the event's fields. Events that are not listed in
+`EVENTS` are logged at debug level.
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ class EventKind:
             fields are shown.
         is_routine: Whether the event occurs in every healthy run, and is therefore hidden from the
             organiser.
-        is_always_news: Whether the event is shown even if it repeats an earlier reason.
-        resolves: The name of another event, whose reported condition is over once this event
-            occurs.
+        is_always_news: Whether the event is exempt from the filter that drops repeated messages.
+        resolves: The name of an earlier problem event that this event clears. For example,
+            "relay-attached" resolves "relay-waiting".
     """
 
     trainer: str = ""

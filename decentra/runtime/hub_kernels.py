@@ -21,7 +21,7 @@ _REASON = "decentra does not run bitsandbytes kernels from the Hub"
 
 def block_bitsandbytes_kernels() -> None:
     """Makes all later requests for these kernels fail, wherever bitsandbytes is imported."""
-    # Suppress the warning of bitsandbytes, which recommends a package that is already installed.
+    # When the call fails, bitsandbytes recommends installing `kernels`. Suppress that warning.
     logging.getLogger(_CPU_LOGGER).addFilter(lambda record: _REASON not in record.getMessage())
     if _BACKENDS_MODULE in sys.modules:
         _guard_get_kernel()

@@ -1,7 +1,8 @@
 """Connects a process started by torchrun to the other ranks of its job.
 
-The job is described by torchrun's environment variables. torch is imported lazily, because commands
-read these variables before they fork.
+A job is a group of training processes (ranks) that acts as a single peer. torchrun's environment
+variables describe the job. torch is imported lazily, because CLI commands read these variables
+before they fork their networking process.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ if TYPE_CHECKING:
 # The private directory of a job started by `decentra join`. The ranks rendezvous through a file in
 # this directory instead of a TCP port.
 FOLDER_VARIABLE = "DECENTRA_JOB_FOLDER"
-# Ranks pass messages ("notes") to their launcher as files in that directory.
-FALLBACK_NOTE = "fallback"  # the number of the device plan to try after running out of memory
+# Ranks pass messages ("notes") to their launcher as files in that directory. After an out-of-memory
+# error, this note contains the number of the fallback plan (alternative device settings) to try.
+FALLBACK_NOTE = "fallback"
 FALLBACK_VARIABLE = "DECENTRA_FALLBACK"  # passes that number to the restarted ranks
 MEETING_POLL_S = 0.05
 DISCONNECT_TIMEOUT_S = 10.0

@@ -10,9 +10,9 @@ from packaging.requirements import Requirement
 
 from decentra.errors import DecentraError, VersionMismatch
 
-# These libraries determine the names and shapes of a model's tensors, and its training tokens. A
-# test checks that the requirements match pyproject.toml. They are repeated here because the
-# metadata of an editable installation may be stale.
+# These libraries determine the names and shapes of a model's tensors, and how its data is
+# tokenized. The requirements are copied from pyproject.toml, because the metadata of an editable
+# installation may be stale. A test checks that the two lists match.
 REQUIREMENTS = (
     Requirement("transformers>=5.27,<6"),
     Requirement("peft>=0.22,<1"),
@@ -62,7 +62,7 @@ def describe_differences(of_run: Mapping[str, str]) -> str:
 
 @contextmanager
 def naming_differences(of_run: Mapping[str, str]) -> Iterator[None]:
-    """Appends `describe_differences` to errors raised in a block that rebuilds a run's model."""
+    """Appends any library version mismatch to errors raised while building a run's model."""
     try:
         yield
     except DecentraError as error:

@@ -1,4 +1,8 @@
-"""Formats protocol events as log lines, and filters out repeated and debug events."""
+"""Formats events as log lines, and filters out repeated and debug events.
+
+An event is a structured log record with a name and fields. Most events have a `reason` field with a
+human-readable explanation. The `events` module defines which events are shown to users.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,7 @@ def set_up_logging(*, is_verbose: bool, is_json: bool) -> None:
 
 
 def set_up_trainer_logging(file: Path) -> None:
-    """Prints the events that concern a training loop's user, and logs all events to `file`."""
+    """Prints a training loop's user-facing events, and logs all events to `file`."""
     structlog.configure(
         processors=[LogFile(file), TrainerLogRenderer()],
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
@@ -128,7 +132,7 @@ def _reason_of(fields: Mapping[str, Any]) -> str:
 
 
 class RepeatFilter:
-    """Drops an event whose reason repeats that of a recent event, ignoring any numbers in it."""
+    """Drops an event that was recently logged with the same reason, ignoring numbers."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -160,7 +164,10 @@ class RepeatFilter:
 
 
 class _RecoveryFilter:
-    """Logs "weights-fetched" for one fragment only, because a new peer fetches all fragments."""
+    """Logs "weights-fetched" for only one fragment (group of parameters).
+
+    A new peer downloads every fragment, which would otherwise produce one line per fragment.
+    """
 
     def __init__(self) -> None:
         self._first_fragment: str | None = None
@@ -176,7 +183,7 @@ class _RecoveryFilter:
 
 
 class TrainerLogRenderer:
-    """Renders the events that concern a training loop's user as plain lines, without repeats."""
+    """Renders a training loop's user-facing events as plain lines, without repeats."""
 
     def __init__(self) -> None:
         # Suppress the first "service-connected" message, which only matters after an outage.

@@ -1,7 +1,9 @@
 """Communication between the ranks of a distributed job that acts as a single peer.
 
-All communication uses gloo and host memory, so it never waits for a device or interferes with the
-training collectives. Nothing is pickled.
+Only rank 0 has a sidecar (the networking process next to the trainer), so the ranks use these
+collectives to send it their weights and to receive updates. All communication uses gloo and CPU
+memory, so it never waits for a device or interferes with the training collectives. Nothing is
+pickled.
 """
 
 from __future__ import annotations
@@ -54,11 +56,11 @@ class Ranks:
 
     @property
     def is_first(self) -> bool:
-        """Whether this is rank 0, which has the sidecar."""
+        """Whether this is rank 0, which communicates with the other peers through its sidecar."""
         return self.rank == 0
 
     def broadcast(self, values: Tensor) -> None:
-        """Overwrites a tensor in host memory with rank 0's."""
+        """Overwrites a CPU tensor in place with the values from rank 0."""
         if self.group is not None:
             with _naming_lost_ranks():
                 dist.broadcast(values, 0, self.group)
@@ -104,8 +106,8 @@ class Ranks:
     def first_rank_first(self) -> Iterator[None]:
         """Runs a block on rank 0 first, so that the other ranks can reuse its downloads.
 
-        All ranks leave the block together, because a node with a separate disk has to download the
-        files again.
+        A node with a separate disk has to download the files again, so all ranks also wait for each
+        other at the end of the block.
         """
         if not self.is_first:
             self.wait_for_all()
@@ -118,7 +120,8 @@ class Ranks:
         """Gathers all ranks' parts into rank 0's vector, and leaves the other vectors undefined.
 
         Args:
-            parts_N: fp32 [N] in host memory. Each element is zero on all ranks but one.
+            parts_N: fp32 [N] on the CPU. Each rank fills in its own elements and leaves the others
+                zero.
         """
         if self.group is not None:
             bits_N = parts_N.view(torch.int32)  # an integer sum preserves the exact bits

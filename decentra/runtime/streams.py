@@ -27,7 +27,7 @@ def open_closed_streams() -> None:
     """Connects each standard stream that was closed at startup to the null device.
 
     Otherwise a socket or a database could reuse its descriptor and receive the output. The device
-    is opened read-only, so that writes still fail.
+    is opened read-only, so writes fail as they would on the closed stream.
     """
     for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
@@ -43,7 +43,7 @@ def tolerate_stderr_failures() -> None:
 
 
 def tolerate_stdout_failures() -> None:
-    """Makes `sys.stdout` lossy too. Only servers call this, because they print no result."""
+    """Makes `sys.stdout` drop failed writes. Use only in servers, which print no results."""
     sys.stdout = _make_lossy(sys.stdout)
 
 

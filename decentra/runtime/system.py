@@ -25,12 +25,13 @@ Result = TypeVar("Result")
 
 NUM_OPEN_FILES = 1 << 15  # every connection and every stream between peers is a socket
 
-# glibc reuses freed blocks below this size. A typical fragment vector is 16 MiB, and mapping new
-# pages for it takes longer than the arithmetic on it. This is the largest value that every glibc
-# version accepts.
+# glibc reuses freed blocks below this size instead of unmapping them. Deltas are typically
+# processed as 16 MiB vectors, and mapping new pages for each would take longer than the arithmetic.
+# This is the largest value that every glibc version accepts.
 MMAP_THRESHOLD_BYTES = 32 << 20
 TRIM_THRESHOLD_BYTES = 128 << 20
-# Trimming after every job cost about 6 % of a round's CPU time, spent on reacquiring the pages.
+# Minimum interval for returning free pages to the OS (trimming). Trimming after every `Worker` job
+# would spend about 6% of a round's CPU time on reacquiring the pages.
 TRIM_INTERVAL_S = 60.0
 LARGE_MODEL_TRIM_INTERVAL_S = 5.0
 
@@ -41,14 +42,14 @@ _M_ARENA_MAX = -8
 
 
 class EventSink(Protocol):
-    """Receives the events that a process reports to people, as logs or progress."""
+    """Receives structured events (a name and fields) for logging and progress output."""
 
     def emit(self, event: str, **fields: Any) -> None:
         """Reports one event."""
 
 
 class DiscardedEvents:
-    """An `EventSink` that drops all events, for temporary components that raise their errors."""
+    """An `EventSink` that drops all events, for components that report errors by raising."""
 
     def emit(self, event: str, **fields: Any) -> None:
         """Does nothing."""
@@ -163,7 +164,7 @@ def trim_memory() -> None:
 def _tune_allocator() -> None:
     """Configures glibc to use one malloc arena for all threads, and mmap for large blocks.
 
-    Per-thread arenas do not shrink. With them, a peer with 44 M parameters grew to 7 GB.
+    Per-thread arenas do not shrink, and can grow a peer with a 44M-parameter model to 7 GB.
     """
     mallopt = _glibc_function("mallopt")
     if mallopt is None:

@@ -1,7 +1,8 @@
-"""Fair-share rate limiting for resources such as event loop time or bytes written to the log.
+"""Fair-share rate limiting for resources such as event loop time or run log growth.
 
-A holder is the client that usage is charged to. Its debt is the usage that it has accumulated,
-which drains over time as in a leaky bucket.
+The host and the peers use these limiters so that one remote client cannot starve the others. A
+holder is the client that usage is charged to. Its debt is its accumulated usage, which drains over
+time as in a leaky bucket.
 """
 
 from __future__ import annotations
@@ -133,8 +134,8 @@ class LoopTime:
     def _tick(self) -> None:
         """Advances the clock by exactly one interval, even if the timer fires late.
 
-        If debts drained during an event loop stall, many callers could cause consecutive stalls
-        while each stayed within its share.
+        Debts therefore do not drain while the event loop is stalled. Otherwise, one caller's stall
+        would pay off the other callers' debts, and together they could stall the loop continuously.
         """
         self._clock_s += PAYMENT_INTERVAL_S
         self._timer = None

@@ -1,4 +1,8 @@
-"""Quotas with fair eviction for client-held resources such as connections, streams and records."""
+"""Quotas with fair eviction for client-held resources such as connections, streams and records.
+
+Servers use a `Budget` so that one remote client cannot exhaust a shared resource. Each item is
+charged to a holder, which is a client identified by its IP address or peer id.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +29,10 @@ class _Slot:
 class Budget(Generic[Item]):
     """A bounded set of items with a total limit, a per-holder limit and an optional timeout.
 
-    A holder is the client that an item is charged to, such as an IP address or a peer. When the
-    budget is full, it evicts the largest item of the holder with the highest usage, breaking ties
-    by evicting the oldest item. A holder that fills the budget therefore loses its own items
-    first and cannot lock out new holders. Limits apply to the sum of item sizes, which default
-    to 1.
+    When the budget is full, it evicts the largest item of the holder with the highest usage,
+    breaking ties by evicting the oldest item. A holder that fills the budget therefore loses its
+    own items first and cannot lock out new holders. Limits apply to the sum of item sizes, which
+    default to 1.
 
     Args:
         evict: Callback that releases an evicted item.

@@ -6,8 +6,8 @@ without decrypting or modifying them.
 
 A new connection is unauthenticated (a "stranger" in the code). It counts against the quota of its
 IP address and is limited to `MAX_UNADMITTED_BYTES` and `UNADMITTED_S`. Once the client presents
-valid credentials, the server admits the connection, which then counts against the quota of the
-authenticated identity.
+valid credentials, the server calls `Listener.admit`. The admitted connection counts against the
+quota of the authenticated identity instead.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Connection:
 
     Attributes:
         address: Client address, normalised for use as a quota key.
-        num_calls: Number of calls made before admission. The server increments this counter.
+        num_calls: Number of calls made before authentication. The server increments this counter.
         on_received: Callback that receives the size of each chunk sent by an admitted client.
         on_closed: Callback that runs after the connection has closed.
     """
@@ -323,8 +323,9 @@ class Listener:
         finally:
             self._admitted.discard(connection)
             connection.on_closed()
-            # An unauthenticated connection that made calls occupies its slot until eviction. This
-            # limits the call rate per address even if the client disconnects immediately.
+            # If an unauthenticated connection made calls, it stays in its address's quota after
+            # closing, until it is evicted. A client therefore cannot raise its call rate by
+            # reconnecting.
             if not connection.num_calls:
                 self._strangers.discard(connection)
 

@@ -1,4 +1,8 @@
-"""Classifies addresses by reachability and suggests ways to make a host publicly reachable."""
+"""Classifies addresses by reachability and suggests ways to make a host publicly reachable.
+
+An invite lists the addresses of the host's service (its gRPC coordinator). If none of them is
+public, peers in other networks cannot join, and the organiser is shown these suggestions.
+"""
 
 from __future__ import annotations
 
@@ -93,17 +97,17 @@ def ways_out(port: int, *, can_forward: bool = True) -> list[str]:
     ways = []
     if can_forward:
         ways.append(
-            "Turn on UPnP in your router, and host without --address and --no-upnp. Or forward "
-            f"TCP port {port} to this machine, and host with --address YOUR_PUBLIC_NAME."
+            "Turn on UPnP in your router, and start the host without --address and --no-upnp. "
+            f"Or forward TCP port {port} to this machine, and pass --address YOUR_PUBLIC_NAME."
         )
     ways.append(
-        "Host with --via ADDRESS, which 'decentra bootstrap' prints on any public server. "
-        "One such node serves all runs of a community."
+        "Run 'decentra bootstrap' on a public server, and start the host with --via ADDRESS, "
+        "using the address that it prints. One bootstrap node can serve many runs."
     )
-    ways.append("Install Tailscale on all machines, and host with --address YOUR_TAILSCALE_IP.")
+    ways.append("Install Tailscale on all machines, and pass --address YOUR_TAILSCALE_IP.")
     ways.append(
-        f"Keep 'ssh -N -R {port}:127.0.0.1:{port} SERVER' running, to a server whose sshd has "
-        "'GatewayPorts yes', and host with --address SERVER."
+        f"Keep 'ssh -N -R {port}:127.0.0.1:{port} SERVER' running, and pass --address SERVER. "
+        "The server's sshd needs 'GatewayPorts yes'."
     )
     return ways
 

@@ -1,4 +1,8 @@
-"""Resource limits that the operator of a libp2p relay can configure."""
+"""Resource limits that the operator of a libp2p relay can configure.
+
+A relay is a public node that forwards connections to peers behind NAT. Such a peer first registers
+with the relay (a reservation). The libp2p daemon (p2pd) enforces the limits.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,8 @@ class RelayLimits:
         return {
             "relayTimeLimit": f"{self.connection_s}s",
             "relayDataLimit": self.connection_bytes,
-            "relayMaxReservations": self.num_reservations + 1,  # The startup check uses one.
+            # decentra uses one reservation at startup to verify that the limits are active.
+            "relayMaxReservations": self.num_reservations + 1,
             # Unauthenticated clients could exhaust a limit on connections per peer.
             "relayMaxCircuits": UNLIMITED,
             "relayBufferSize": BUFFER_BYTES,

@@ -1,7 +1,8 @@
-"""Limits each client to one packet or blob transfer at a time.
+"""Limits each client to one large transfer at a time.
 
-Requests are queued per holder, which is the identity that a client's resource usage is charged
-to. A turn is the right to run one transfer.
+A transfer is an upload or download of a delta, an update or a file. Requests are queued per holder,
+which is the owner of a resource quota. A peer usually has its own quota, while read-only clients
+with the same invite share one. A turn is the right to run one transfer.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class Turn:
     num_moved_bytes: int = 0
 
     async def receive(self, read: Callable[[int], Awaitable[bytes]], num_bytes: int) -> bytes:
-        """Reads a packet in chunks and updates `num_moved_bytes` after each chunk."""
+        """Reads `num_bytes` in chunks and updates `num_moved_bytes` after each chunk."""
         pieces = []
         for first in range(0, num_bytes, PIECE_BYTES):
             pieces.append(await read(min(PIECE_BYTES, num_bytes - first)))
@@ -44,9 +45,9 @@ class TurnQueue:
     """Serves each holder's requests in FIFO order. Different holders do not block each other.
 
     Args:
-        allowed_s: Function that maps the bytes transferred so far to the number of seconds for
-            which the transfer may block queued requests. The timeout does not apply to a peer
-            with a dedicated budget, because that peer only delays itself.
+        allowed_s: Function that returns a transfer's timeout in seconds, given the bytes
+            transferred so far. The timeout applies only while other requests are queued. It does
+            not apply to a peer with its own quota, because that peer only delays itself.
         num_spare: Number of extra requests, across all holders, that may bypass the queue.
     """
 
