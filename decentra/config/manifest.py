@@ -7,7 +7,7 @@ preserves the earlier behaviour.
 Terms:
 - Recipe: the built-in training script, which `decentra join` runs.
 - Fragment: a group of parameters that is synchronised as a unit.
-- Codec: a compression method for deltas and updates, either dense (quantised) or sparse (top-k).
+- Codec: a compression method for deltas and updates, either dense (quantized) or sparse (top-k).
 - Expert share: the set of MoE experts that is assigned to one peer.
 - Budget: the length of a run, in epochs, rounds or tokens.
 """

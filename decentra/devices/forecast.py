@@ -8,7 +8,7 @@ Terms:
     Sidecar: The networking process next to the trainer. It holds a copy of the global model.
     Fragment: A group of parameters that is synchronised as a unit.
     Reducer: The peer or host that aggregates a fragment's deltas into an update.
-    Codec: A compression scheme for deltas and updates, either dense (quantised) or sparse (top-k).
+    Codec: A compression scheme for deltas and updates, either dense (quantized) or sparse (top-k).
     Recipe: The built-in training script.
     Open port: A port that accepts incoming connections. A peer needs one to forward updates.
 """

@@ -147,7 +147,7 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
     candidates = list(_candidates(manifest, request, accelerators, free))
     if not candidates:
         raise ConfigError(
-            "FSDP2 needs accelerators, and cannot shard quantised weights or the frozen experts "
+            "FSDP2 needs accelerators, and cannot shard quantized weights or the frozen experts "
             "of an adapter run: use --strategy ddp"
         )
     preferred = candidates[0]
@@ -403,8 +403,8 @@ def _layouts(
 
 def _has_packed_base(manifest: Manifest, bits: int) -> bool:
     """Returns whether an adapter's base model is in a format that FSDP2 cannot shard."""
-    is_quantised = bits < 16 or bool(manifest.model.size.possible_bits)
-    return manifest.is_adapter and (is_quantised or manifest.has_experts)
+    is_quantized = bits < 16 or bool(manifest.model.size.possible_bits)
+    return manifest.is_adapter and (is_quantized or manifest.has_experts)
 
 
 def possible_bits(size: ModelSize, bits: int | None, *, has_accelerator: bool) -> list[int]:

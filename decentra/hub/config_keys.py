@@ -267,7 +267,7 @@ def _filter_quantization(values: Mapping[str, Any], dropped: list[str], path: st
     method = values.get("quant_method", "bitsandbytes")  # Older bitsandbytes files omit this key.
     if method not in QUANTIZATION_METHODS:
         raise IntegrityError(
-            f"the model is quantised with {method!r:.40}, and decentra loads only "
+            f"the model is quantized with {method!r:.40}, and decentra loads only "
             f"{', '.join(QUANTIZATION_METHODS)}; use a 16-bit or 32-bit checkpoint"
         )
     known = {"quant_method"}

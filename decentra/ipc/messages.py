@@ -128,8 +128,8 @@ class TrainerHello:
     Attributes:
         model: A description of the model's tensors.
         report: The trainer's statistics so far, which matter if the sidecar was restarted.
-        packed_bits: The quantisation bit width by matrix name. The sidecar sends these matrices in
-            quantised (packed) form while this peer does not train them.
+        packed_bits: The quantization bit width by matrix name. The sidecar sends these matrices in
+            quantized (packed) form while this peer does not train them.
     """
 
     TAG: ClassVar[str] = "hello"

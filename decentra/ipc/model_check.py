@@ -50,7 +50,7 @@ class ModelDescription:
         parameters: The shapes of the parameters that the trainer can share.
         buffers: The shapes of the floating-point buffers, which the run may share.
         frozen: The shapes of the frozen tensors. The shape is None if a tensor cannot be loaded,
-            for example because it is quantised.
+            for example because it is quantized.
         personal: The names of the tensors that stay local to this peer.
         samples: A few values of each frozen matrix, as hex-encoded bf16.
         meaning: Model settings that affect how the weights are interpreted, such as label ids.
@@ -229,10 +229,10 @@ def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> Non
 
 
 def _is_unrelated_matrix(our_sample: str, their_sample: str) -> bool:
-    """Returns whether two samples differ by more than rounding or quantisation error."""
+    """Returns whether two samples differ by more than rounding or quantization error."""
     ours = _values(our_sample)
     theirs = _values(their_sample)
-    # An individual quantised matrix can have a large error. At worst, all its values round to zero,
+    # An individual quantized matrix can have a large error. At worst, all its values round to zero,
     # which is a relative error of 1.
     is_quantized = APPROXIMATE_MARK in our_sample + their_sample
     tolerance = 1.0 if is_quantized else MAX_QUANTIZATION_ERROR

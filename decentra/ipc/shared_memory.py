@@ -3,7 +3,7 @@
 It holds one fp32 vector for each fragment, a group of parameters that is synchronised as a unit.
 The sidecar asks the trainer to perform transfers on a vector, mainly these:
 - "snapshot": copy the local model's weights into the vector.
-- "load": overwrite the weights with the vector. "load-packed" does so with quantised values.
+- "load": overwrite the weights with the vector. "load-packed" does so with quantized values.
 - "shift": add the vector to the weights.
 
 Shape suffixes: M is the number of elements in the model, and N the number in a fragment.

@@ -424,7 +424,7 @@ class TrainerProxy:
             await self.wait_until_applied()
 
     def packed_bits_of(self, fragment: FragmentId) -> dict[str, int]:
-        """Returns the bit widths of the fragment's matrices that should be sent quantised."""
+        """Returns the bit widths of the fragment's matrices that should be sent quantized."""
         bits = self._hello.packed_bits
         if not bits or fragment in self._changing:
             return {}

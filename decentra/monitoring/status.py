@@ -632,7 +632,7 @@ def warn_of_left_out_rows(peers: Sequence[PeerReport]) -> str:
 
 
 def describe_mixed_bits(peers: Sequence[PeerReport]) -> str:
-    """Returns a warning if only some peers quantise their frozen weights to 4 bits, or ""."""
+    """Returns a warning if only some peers quantize their frozen weights to 4 bits, or ""."""
     bits = {peer["name"]: peer["num_frozen_bits"] for peer in peers if peer["num_frozen_bits"]}
     rounded = [name for name in bits if bits[name] == 4]
     if len(rounded) in (0, len(bits)):

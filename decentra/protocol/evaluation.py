@@ -100,7 +100,7 @@ class TrainingStats:
         prompt_format: The most common prompt format in the trainer's data.
         num_idle_experts: The number of MoE experts, over all layers, that have recently received
             almost no tokens.
-        num_frozen_bits: The bit width of the quantised frozen weights.
+        num_frozen_bits: The bit width of the quantized frozen weights.
         time_spent: A breakdown of the trainer's time.
         left_out: Set once the trainer has skipped a row of the run's dataset.
     """

@@ -5,7 +5,7 @@ Terms:
     Device plan: The devices, precision, parallelism and offloading chosen by
         `decentra.devices.plan`.
     Recipe run: A run that uses the built-in training script.
-    Packed experts: Frozen MoE experts that are quantised or memory-mapped from disk.
+    Packed experts: Frozen MoE experts that are quantized or memory-mapped from disk.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
     if request.strategy and plan.num_ranks == 1:
         warnings.warn(f"--strategy {request.strategy} is ignored: one rank trains", stacklevel=2)
     if request.bits and request.bits != plan.workload.bits:
-        cause = "the checkpoint is quantised, and loads"
+        cause = "the checkpoint is quantized, and loads"
         if plan.num_ranks > 1 and not manifest.is_adapter:
             cause = "several ranks hold all experts"
         warnings.warn(

@@ -65,7 +65,7 @@ def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
         )
     if announced.possible_bits != real.possible_bits:
         raise IntegrityError(
-            f"run '{manifest.name}' announces a different quantisation than its config.json has. "
+            f"run '{manifest.name}' announces a different quantization than its config.json has. "
             "Tell its organiser"
         )
     if has_experts and count_experts(meta_model) != manifest.model.num_experts:

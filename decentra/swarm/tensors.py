@@ -12,7 +12,7 @@ Limitations:
 - Only tensors in the state dict have roles. Plain attributes are not checked.
 - A single int64 value is assumed to be a counter, and is not checked.
 - Frozen tensors are checked by sampling, so a change to a few scattered values may go undetected.
-  Quantised tensors are not checked.
+  Quantized tensors are not checked.
 - Shared buffers are sent in fp32. If a peer makes a shared buffer personal, it contributes a zero
   delta for that buffer, which dilutes the other peers' changes.
 """
@@ -239,7 +239,7 @@ def _is_finite(entry: ModelTensor) -> bool:
 def _is_watched(entry: ModelTensor) -> bool:
     """Returns whether a tensor is checked for changes.
 
-    A single int64 is assumed to be a counter and is exempt. A quantiser's zero point is int32, so
+    A single int64 is assumed to be a counter and is exempt. A quantizer's zero point is int32, so
     it is still checked.
     """
     tensor = entry.tensor

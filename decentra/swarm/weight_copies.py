@@ -5,7 +5,7 @@ Lookahead, recompute the parameters from an internal copy, which undoes the upda
 
 To detect a copy, this module samples a few parameters and compares them with the optimizer's
 tensors. It misses:
-- Copies that are scaled, shifted, quantised or concatenated.
+- Copies that are scaled, shifted, quantized or concatenated.
 - Copies that a wrapper stores outside `state` and `param_groups`.
 - Copies that are created after the first round or after `MAX_WATCHED_STEPS` steps.
 

@@ -379,7 +379,7 @@ class PretrainingTrainer(SwarmTrainer):
 def _train_in_fp32(model: nn.Module) -> None:
     """Casts the trainable parameters to fp32.
 
-    With a quantised base model, TRL casts them to bf16, where small updates are rounded away.
+    With a quantized base model, TRL casts them to bf16, where small updates are rounded away.
     """
     for parameter in model.parameters():
         if parameter.requires_grad:

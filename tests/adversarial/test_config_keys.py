@@ -128,8 +128,8 @@ def test_a_newer_transformers_at_the_organiser_is_pointed_out() -> None:
         config_from_bytes(b'{"model_type": "llama99"}')
 
 
-def test_an_unknown_quantisation_is_refused() -> None:
-    with pytest.raises(IntegrityError, match="quantised with 'eetq'"):
+def test_an_unknown_quantization_is_refused() -> None:
+    with pytest.raises(IntegrityError, match="quantized with 'eetq'"):
         admit("config.json", {"quantization_config": {"quant_method": "eetq"}})
 
 

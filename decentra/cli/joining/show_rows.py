@@ -1,6 +1,6 @@
 """`decentra show --data`: previews how a run would preprocess the user's training data.
 
-The examples (rows) are tokenised locally with the run's tokenizer and chat template.
+The examples (rows) are tokenized locally with the run's tokenizer and chat template.
 """
 
 from __future__ import annotations

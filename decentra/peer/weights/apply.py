@@ -45,7 +45,7 @@ class LiveFragment:
         tracker: A copy of the fragment's tracker. The job modifies it in place. None if this peer
             does not train the fragment.
         progress: The trainer's steps and tokens so far.
-        packed_bits: The bit width of each matrix that the trainer stores quantised, by name.
+        packed_bits: The bit width of each matrix that the trainer stores quantized, by name.
     """
 
     memory: SharedMemory | None
@@ -203,7 +203,7 @@ def _reload_live(
 
 
 def put_weights(memory: SharedMemory, store: FragmentStore, packed_bits: Mapping[str, int]) -> None:
-    """Sends committed weights to the trainer, quantised if `packed_bits` is not empty."""
+    """Sends committed weights to the trainer, quantized if `packed_bits` is not empty."""
     fragment = store.fragment
     if packed_bits:
         memory.put("load-packed", fragment.id, pack_fragment(fragment, store.values_N, packed_bits))

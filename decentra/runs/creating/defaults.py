@@ -7,7 +7,7 @@ tests/bench/LOG.md. Dates in the comments below refer to entries in that log.
 Terms:
     Inner loop: A peer's local training steps.
     Outer loop: Merging the peers' deltas into an update with the outer optimizer, as in DiLoCo.
-    Codec: A compression scheme for deltas and updates. A dense codec ("int4") quantises every
+    Codec: A compression scheme for deltas and updates. A dense codec ("int4") quantizes every
         value. A sparse codec ("topk512") sends only the largest values.
     Sliced: In identifiers, refers to a synchronous ("sync") run.
 """

@@ -285,7 +285,7 @@ def _check_bits(bits: int | None, size: ModelSize, *, is_adapter: bool) -> None:
     if size.possible_bits or not (is_adapter or size.expert_parameters):
         raise ConfigError(
             "--bits applies only to the frozen weights in an adapter run, or to frozen experts, "
-            "in a model that is not already quantised; leave it out"
+            "in a model that is not already quantized; leave it out"
         )
     possible_bits(size, bits, has_accelerator=True)  # Raises for a dense model in 8 bits.
 

@@ -178,8 +178,8 @@ def _warn_of_format(folder: Path) -> None:
     with TensorFiles(folder) as merged:
         dtype = str(merged.main_dtype()).removeprefix("torch.")
     warnings.warn(
-        f"the base model is quantised, but the merged one is written in {dtype}: "
-        "quantising it again would lose much of what the adapter has learned",
+        f"the base model is quantized, but the merged one is written in {dtype}: "
+        "quantizing it again would lose much of what the adapter has learned",
         stacklevel=1,
     )
 

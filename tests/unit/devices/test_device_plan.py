@@ -205,9 +205,9 @@ def test_requested_bits_are_followed_even_if_they_do_not_fit() -> None:
     assert plan.workload.bits == 16
 
 
-def test_fsdp2_is_refused_for_a_quantised_model() -> None:
+def test_fsdp2_is_refused_for_a_quantized_model() -> None:
     request = PlanRequest(bits=4, strategy="fsdp")
-    with pytest.raises(ConfigError, match="cannot shard quantised"):
+    with pytest.raises(ConfigError, match="cannot shard quantized"):
         plan_device(MACHINES["two RTX 4090"], RUNS["8B adapter"], request)
 
 
