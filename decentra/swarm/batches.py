@@ -130,8 +130,8 @@ class BatchCursor:
         is_complete = self._num_read == length_of(self._loader)
         if self._num_read and not (is_same or is_complete):
             warnings.warn(
-                f"the loop left its previous loader after {self._num_read} batches, so a restart "
-                "would resume at the wrong batch. Instead of ending a pass early, give "
+                f"the previous loader was interrupted after {self._num_read} batches, so a "
+                "restart would resume at the wrong batch. Instead of ending an epoch early, pass "
                 "swarm.batches a loader with only the batches that the loop uses",
                 stacklevel=4,
             )
@@ -151,9 +151,9 @@ class BatchCursor:
         is_consumed = is_read and isinstance(self._loader, Iterator)
         if is_consumed or (is_in_earlier_pass and self._num_loaders > 1):
             raise ConfigError(
-                f"the run has gone back to this peer's batch {num_batches}, but a loop over "
-                "several loaders or an iterator cannot rewind: start the script again to resume "
-                "at that batch"
+                f"the run was rolled back to this peer's batch {num_batches}, but a loop over "
+                "several loaders or an iterator cannot rewind: restart the script to resume at "
+                "that batch"
             )
         if not isinstance(self._loader, DataLoader | Sequence):
             warnings.warn(
@@ -219,9 +219,9 @@ class StepWatch:
         is_steady = counts.count(counts[-1]) == NUM_COMPARED_STEPS
         if not counts[-1]:
             warnings.warn(
-                "the loop has made a step without a new batch from swarm.batches, and Swarm counts "
-                "every step. For several updates per batch, use Swarm(invite, model, [optimizer]) "
-                "and call swarm.step() after the last update. Prefetch only inside the loader",
+                "the loop took a step without a new batch from swarm.batches. To count several "
+                "optimizer updates as one step, use Swarm(invite, model, [optimizer]) and call "
+                "swarm.step() after the last one. If a prefetcher wraps swarm.batches, remove it",
                 stacklevel=2,
             )
         elif is_sync and is_steady and counts[-1] != self.batches_per_step:
@@ -232,7 +232,7 @@ class StepWatch:
             )
 
     def check_progress(self, pass_batches: int | None) -> None:
-        """Raises TrainingError if the loop keeps consuming batches without making a step.
+        """Raises TrainingError if the loop keeps consuming batches without taking a step.
 
         The number of batches must exceed both one pass and `batches_per_step +
         MAX_BATCHES_PER_STEP`. If the length of a pass is unknown, this method warns instead.
@@ -240,12 +240,12 @@ class StepWatch:
         limit = self.batches_per_step + MAX_BATCHES_PER_STEP
         if pass_batches is None and self.num_pending == limit:
             warnings.warn(
-                f"{limit} batches have led to no optimizer step. In a warm-up that is normal. "
-                + NO_STEP_ADVICE,
+                f"no optimizer step was taken in {limit} batches. Ignore this warning if the "
+                "loop skips these steps on purpose. " + NO_STEP_ADVICE,
                 stacklevel=3,
             )
         if pass_batches and self.num_pending > max(pass_batches, limit):
             raise TrainingError(
-                f"{self.num_pending} batches, more than a whole pass, led to no optimizer step. "
-                f"Move such a warm-up before the loop. {NO_STEP_ADVICE}"
+                f"no optimizer step was taken in {self.num_pending} batches, more than an epoch. "
+                f"If this is a warm-up phase, move it before the loop. {NO_STEP_ADVICE}"
             )

@@ -96,7 +96,7 @@ def with_metrics(logged: NamedValues, metrics: Mapping[str, SupportsFloat]) -> N
             newest[name] = value
         else:
             warnings.warn(
-                f"a run shows only the first {MAX_METRICS} metrics that a peer logs", stacklevel=1
+                f"only the first {MAX_METRICS} metrics of a peer are reported", stacklevel=1
             )
     return tuple(newest.items())
 

@@ -1,14 +1,8 @@
 """`decentra.Swarm`, which connects any PyTorch training loop to a run.
 
-Terms:
-- Sidecar: the networking process next to the trainer.
-- Shared tensors are averaged across peers. Personal tensors stay local to one peer.
-- The run's weights: the global model, as opposed to this peer's local weights.
-- Exchange: copying weights out of the model for a delta, or applying an update to the model.
-- Budget: the length of the run, in epochs, rounds or tokens.
-- Slice: one peer's local steps for one round of a synchronous run.
-- Rollback: the organiser resets the run to an earlier round.
-- Step offset: `Swarm.next_step` minus the number of steps made in this process.
+Each peer trains a local copy of the model and periodically synchronises it with the global model.
+A background process, the sidecar, handles the networking. `Swarm` counts the loop's steps, passes
+the local weights to the sidecar, and applies the aggregated updates to the model.
 """
 
 from __future__ import annotations
@@ -58,12 +52,12 @@ DEFAULT_STOP_REASON = "it was asked to stop"
 STEP_ADVICE = (
     "With a single optimizer, use Swarm(invite, model, optimizer). If the loop has several, "
     "creates a new one in each epoch, or modifies weights after optimizer.step(), pass a list of "
-    "optimizers or none, and call swarm.step() after each step's last update"
+    "optimizers or none, and call swarm.step() after each step's last weight update"
 )
-UNCOUNTED_STEPS = f"the loop has changed the weights, but Swarm has counted no step. {STEP_ADVICE}"
+UNCOUNTED_STEPS = f"the model's weights changed, but no step was recorded. {STEP_ADVICE}"
 TOTAL_ADVICE = (
     "total_steps counts each optimizer.step(), or each swarm.step() if the loop calls that. "
-    "If the loop also steps on each epoch's remainder, use "
+    "If the loop also takes a step for the incomplete last accumulation of each epoch, use "
     "epochs * math.ceil(len(loader) / batches_per_step)"
 )
 EPOCHS_ADVICE = (
@@ -71,10 +65,13 @@ EPOCHS_ADVICE = (
     "even after loading a checkpoint: for epoch in range(EPOCHS)"
 )
 UNCHECKED_OPTIMIZER = (
-    "Swarm was given no optimizer to check. One that keeps its own copy of the weights, such as "
-    "Lookahead or a schedule-free optimizer, would undo each round"
+    "no optimizer was passed to Swarm, so it cannot check whether yours keeps its own copy of the "
+    "weights. Such optimizers (Lookahead, schedule-free) overwrite the other peers' updates. To "
+    "enable the check, use Swarm(invite, model, [optimizer])"
 )
-NO_BATCHES_ADVICE = "If the loader is empty, add data, reduce the batch size or set drop_last=False"
+NO_BATCHES_ADVICE = (
+    "If the loader has no batches, add data, reduce the batch size or set drop_last=False"
+)
 
 
 class Swarm:
@@ -89,22 +86,24 @@ class Swarm:
 
     The contract:
 
-    1. If you pass a single optimizer, each `optimizer.step()` ends a step.
-    2. If you pass a list of optimizers or none, call `swarm.step()` after each step's last update.
-    3. `Swarm` modifies weights only when a step ends, in its own methods, and on entry and exit.
+    1. If you pass a single optimizer, each `optimizer.step()` counts as one training step.
+    2. With a list of optimizers or none, call `swarm.step()` after each step's optimizer updates.
+    3. `Swarm` modifies weights only at the end of a step, in its methods, and on entry and exit.
     4. `Swarm` inspects and resets optimizer state only for the optimizers that you pass.
-    5. Any write to a shared tensor is treated as training, and is part of the next step that ends.
+    5. Any write to a shared tensor is treated as training, and belongs to the step in progress.
     6. Loading trainable shared parameters with `load_state_dict` inside the block is an error.
     7. A sync run needs the number of steps, from `total_steps` or a single `swarm.batches` call.
-    8. A sync run resumes at `swarm.next_step`, and `swarm.batches` skips earlier steps' batches.
-    9. By default, an async run weights each step by its token count (batch size for float inputs).
-    10. On exit, the model holds the run's final weights. If it does not, a warning explains why.
+    8. A sync run resumes at `swarm.next_step`, and `swarm.batches` fast-forwards to that step.
+    9. By default, async aggregation weights steps by token count (batch size for float inputs).
+    10. On exit, `Swarm` either loads the final global model or issues a warning with the reason.
 
-    Entering the `with` block loads the run's weights into the model. A background process, the
-    sidecar, then exchanges deltas (parameter changes) with the other peers. In an asynchronous
-    (async) run, the loop keeps training during an exchange. In a synchronous (sync) run, it waits
-    at the end of each round. If the block raises an exception, the peer leaves immediately and
-    keeps its current weights.
+    Entering the `with` block loads the global model's weights. A background process, the sidecar,
+    then exchanges deltas (parameter changes) with the other peers. In an asynchronous (async) run,
+    the loop keeps training during synchronisation. In a synchronous (sync) run, it waits at the end
+    of each round. If the block raises an exception, the peer leaves immediately and keeps its
+    current weights.
+
+    Shared tensors are averaged across peers, whereas personal tensors stay local to each peer.
 
     With DDP or FSDP2, create a `Swarm` on every rank and call its methods on all ranks. Together,
     the ranks act as one peer.
@@ -112,8 +111,8 @@ class Swarm:
     Args:
         invite: The invite printed by `decentra host`, or the path of a file that contains it.
         model: The model that your loop calls.
-        optimizer: The optimizer whose `step` method ends a step. If you pass None or a list, even
-            a list of one optimizer, the loop must call `Swarm.step` instead.
+        optimizer: The loop's optimizer. If you pass None or a list, even a list of one optimizer,
+            the loop must call `Swarm.step` after each training step.
         parameters: The parameters to share with the other peers. Default: all parameters with
             `requires_grad`. Trainable parameters that you omit are personal and are never sent.
         personal: Buffers or frozen tensors to keep local to this peer, in addition to the run's
@@ -197,7 +196,8 @@ class Swarm:
         self._positions: PositionFile | None = None  # set by `batches` in a sync run
         self._has_warned_of_end = False
         self._first_round = 0
-        # The last step offset that the loop has seen, or None once `batches` tracks the offset.
+        # The step offset is `next_step - num_steps`, and changes after a restart or a rollback.
+        # This is the last offset reported to the loop, or None once `batches` tracks it.
         self._followed_offset: int | None = 0
         self._epoch_steps: int | None = None  # set if the loop calls `batches` once per epoch
 
@@ -220,7 +220,7 @@ class Swarm:
 
         Args:
             folder: The directory for the new run.
-            model: The model to train. Its current weights become the run's initial weights.
+            model: The model to train. Its current weights initialise the global model.
             mode: With "sync", each round waits for local steps from every peer. Use this mode if
                 the peers have different data. With "async", peers do not wait for each other, and
                 the model forgets the data of a peer that finishes early. Default: "sync" if
@@ -306,7 +306,7 @@ class Swarm:
         """The zero-based index of this peer's next step. Available after `join`.
 
         In a sync run, the current round determines the index. A restarted peer therefore does not
-        start at 0, and the index decreases after a rollback.
+        start at 0, and the index decreases when the organiser rolls the run back.
         """
         if self._followed_offset is not None:
             self._followed_offset = self._session.pace.step_offset
@@ -319,10 +319,10 @@ class Swarm:
 
     @property
     def progress(self) -> float:
-        """The completed fraction of the run's training budget, for use in learning rate schedules.
+        """The completed fraction of the run, for use in learning rate schedules.
 
-        If the budget is in epochs, the fraction is computed from this peer's own steps. It is 0 for
-        a run of unlimited length.
+        If the run's length is set in epochs, the fraction is computed from this peer's own steps.
+        It is 0 for a run of unlimited length.
         """
         pace = self._session.pace
         if self._sliced_steps is None:
@@ -344,7 +344,8 @@ class Swarm:
         """Returns the currently available metrics of `decentra status`, for your own logger.
 
         They include the run's number of peers, number of rounds and median training loss, and this
-        peer's network traffic, dataset size, epochs, held-out loss and forgetting.
+        peer's network traffic, dataset size, epochs and held-out loss. `swarm/forgetting` is the
+        increase in loss on general-domain text, relative to the base model.
         `swarm/evaluations` is the number of evaluations during training, and `swarm/evaluation_s`
         is their total duration in seconds.
         """
@@ -382,7 +383,7 @@ class Swarm:
     # Joining and leaving.
 
     def join(self) -> Swarm:
-        """Joins the run and loads its weights. Equivalent to entering the `with` block.
+        """Joins the run and loads the global model. Equivalent to entering the `with` block.
 
         Returns:
             This object.
@@ -419,21 +420,22 @@ class Swarm:
     def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
         """Ends training after the current step, without waiting for the other peers.
 
-        In an async run, a final exchange follows. In a sync run, the steps of the unfinished round
-        are discarded. This method is safe to call from signal handlers and other threads.
+        In an async run, a final synchronisation follows. In a sync run, the steps of the unfinished
+        round are discarded. This method is safe to call from signal handlers and other threads.
         """
         self._session.stop_request = StopCalled(reason)
 
     def finish(self) -> None:
-        """Performs the final exchange and leaves the run. Equivalent to exiting the `with` block.
+        """Synchronises a final time and leaves the run. Equivalent to exiting the `with` block.
 
-        Afterwards, the model holds the run's final weights. If it does not, a warning explains why.
+        Loads the final global model, or issues a warning with the reason if that is not possible.
 
         Raises:
-            ConfigError: The loop made no step or loaded a checkpoint. Also raised if, after a
-                restart, both the script and `batches` skipped the completed epochs. A sync run
-                keeps waiting for this peer.
-            TrainingError: This peer's steps produced non-finite values, but other peers' did not.
+            ConfigError: The loop ended without taking a step, or called `load_state_dict` on
+                trainable shared parameters. Also raised if a restarted loop ends at least one epoch
+                early, usually because it did not count epochs from 0. After this error, a sync run
+                waits for the peer to rejoin, so you can fix the script and restart it.
+            TrainingError: Training produced NaN or infinite values on this peer, but not on others.
         """
         session = self._session
         if not session.channel.is_open:
@@ -450,18 +452,18 @@ class Swarm:
         if session.ending is not None and session.ending.is_training_error:
             raise TrainingError(session.ending.reason)
         if self._counter.num_skipped_steps and not self.num_steps:
-            warnings.warn("this peer trained nothing: all its steps overflowed", stacklevel=2)
+            warnings.warn("no step was completed: all steps overflowed", stacklevel=2)
         leaves_early = session.stop is not None or not self._waits_for_others
         if leaves_early and self._sliced_steps is not None:
             return  # No final weights were requested, and the sidecar has informed the user.
         if not session.final_fragments and session.ending is not None and session.ending.reason:
             warnings.warn(
-                f"the model does not hold the run's final weights: {session.ending.reason}",
+                f"the final global model was not loaded: {session.ending.reason}",
                 stacklevel=2,
             )
 
     def leave(self) -> None:
-        """Leaves the run immediately, without a final exchange. The weights are not modified."""
+        """Leaves the run immediately, without synchronising. The weights are not modified."""
         self._close(timeout_s=0.0)
 
     def __enter__(self) -> Swarm:
@@ -485,9 +487,9 @@ class Swarm:
     ) -> Iterator[Batch]:
         """Yields the batches of `loader`, for one or more epochs.
 
-        This method does not end steps. Only `optimizer.step()` or `Swarm.step` does. If some
-        batches lead to no step, for example in a warm-up, iteration continues into an extra epoch
-        until the planned number of steps is reached.
+        Steps are counted by `optimizer.step()` or `Swarm.step`, not by this method. If the loop
+        skips the optimizer step for some batches, for example while it only collects statistics,
+        iteration continues into an extra epoch until the planned number of steps is reached.
 
         In a sync run, each step records the number of batches yielded so far in the peer's state
         directory. After a restart or a rollback, iteration resumes at the position recorded for
@@ -497,11 +499,13 @@ class Swarm:
 
         To make its order reproducible, a shuffling `DataLoader` is seeded with `seed`, or with the
         seed of its own generator if it has one. Any other loader must reproduce its order itself.
-        Prefetch only inside the loader, because a batch is considered consumed once it is yielded.
+
+        A batch is considered consumed once it is yielded, so do not wrap the returned iterator in a
+        prefetcher. Prefetching by the loader itself, as with `DataLoader` workers, is safe.
 
         Args:
             loader: Any iterable. If it uses a `DistributedSampler`, `set_epoch` is called for you.
-            num_steps: Stop after this many steps, regardless of the run's budget. By default,
+            num_steps: Stop after this many steps, regardless of the run's length. By default,
                 iteration stops after the number of epochs of a sync run. It stops after one epoch
                 if `Swarm` was given `total_steps` or the run is async.
             batches_per_step: The number of batches over which the loop accumulates gradients.
@@ -509,9 +513,11 @@ class Swarm:
                 epoch. If it is needed to compute a position and is missing, an error is raised.
 
         Raises:
-            ConfigError: The loader is empty, an earlier call has used all of the run's rounds, or
-                the loader cannot seek to the resume position.
-            TrainingError: The loop makes no steps, so iteration would never end.
+            ConfigError: The loader is empty, or cannot seek to the resume position. Also raised if
+                you call this method once per epoch without passing `total_steps` to `Swarm`. A
+                sync run then completes all its rounds during the first call.
+            TrainingError: The loop has consumed more than an epoch, and over 2048 batches, without
+                taking a step. Iteration would otherwise never end.
         """
         self._check_loader(loader, num_steps, batches_per_step)
         self._declare_loader(loader, num_steps, batches_per_step)
@@ -545,16 +551,16 @@ class Swarm:
                 watch.check_progress(cursor.pass_batches)
 
     def step(self, num_tokens: int | None = None) -> None:
-        """Ends a step, and performs any pending exchange of weights with the run.
+        """Records one training step, and performs any pending synchronisation.
 
         Use this method if you passed `Swarm` a list of optimizers or none. Call it on every rank,
         after the step's last weight update and after `scaler.update()`. If the loss scale has
         decreased, the step has overflowed, and this method calls `skip_step` instead.
 
-        An async run weights each peer's delta by the total `num_tokens` of its steps. By default,
-        `num_tokens` is summed over all calls of the model since the previous step, ignoring calls
-        with gradients disabled. One input of each call is measured: `input_ids` if present, and
-        otherwise the first non-scalar tensor.
+        When an async run aggregates the deltas, it weights each by the total `num_tokens` of its
+        steps. By default, `num_tokens` is summed over all forward passes since the previous step,
+        except those with gradients disabled. One input of each forward pass is measured:
+        `input_ids` if present, and otherwise the first non-scalar tensor.
 
         - A floating-point tensor contributes its batch size, which is its first dimension.
         - Any other tensor contributes its number of elements. If there is an `attention_mask` of
@@ -563,8 +569,8 @@ class Swarm:
         The sum is multiplied by the number of ranks, and the result is at least 1.
 
         Args:
-            num_tokens: The weight of this step, as a total over all ranks. With Opacus it is
-                ignored, and the expected batch size is used instead.
+            num_tokens: The aggregation weight of this step, as a total over all ranks. With Opacus
+                it is ignored, and the expected batch size is used instead.
 
         Raises:
             ConfigError: `Swarm` was given a single optimizer, so the step would be counted twice.
@@ -604,16 +610,18 @@ class Swarm:
         self._loss_scale = self._read_loss_scale()
 
     def evaluate(self, evaluate: Callable[[], float]) -> None:
-        """Periodically evaluates the run's shared weights, and reports the loss to the run.
+        """Periodically evaluates the global model, and reports the loss to the run.
 
-        Call it before the loop and after each step. Most calls return without evaluating. In a sync
-        run, all peers validate the same few rounds, and the run uses their losses to select its
-        final model. In an async run, evaluation takes 8 % of the time at first, and 2 % in a long
-        run. After the `with` block, this method evaluates the run's final weights.
+        Call it before the loop and after each step. Most calls return without evaluating. After the
+        `with` block, this method evaluates the final global model.
+
+        In a sync run, all peers evaluate the same few checkpoints, and their losses determine which
+        checkpoint `decentra pull` exports. In an async run, evaluations are spaced to use about 8 %
+        of wall-clock time. They become less frequent as training continues, down to about 2 %.
 
         Args:
             evaluate: A function that returns the model's loss on held-out data. While it runs, the
-                model holds the run's shared weights instead of this peer's local weights.
+                global weights temporarily replace this peer's local weights in the model.
         """
         self._evaluations.evaluate(evaluate)
 
@@ -625,7 +633,7 @@ class Swarm:
 
     @property
     def _has_made_all_steps(self) -> bool:
-        """Whether the most recent step was the last one in a sync run's budget."""
+        """Whether the most recent step was the last planned step of a sync run."""
         total = self._sliced_steps
         return bool(self.num_steps) and total is not None and self._next_step % total == 0
 
@@ -652,7 +660,7 @@ class Swarm:
         if batches_per_step < 1:
             raise ConfigError(f"batches_per_step must be at least 1, got {batches_per_step}")
         if length_of(loader) == 0:
-            raise ConfigError(f"the loop has no batches. {NO_BATCHES_ADVICE}")
+            raise ConfigError(f"the data loader is empty. {NO_BATCHES_ADVICE}")
         if num_steps is not None and num_steps < 1:
             raise ConfigError(f"num_steps must be at least 1, got {num_steps}")
         if not self.is_over or not self.num_steps:
@@ -660,8 +668,8 @@ class Swarm:
         has_used_budget = self._sliced_steps is not None and self._next_step >= self._sliced_steps
         if has_used_budget and not self._is_total_given:
             raise ConfigError(
-                f"the run has spent all its rounds on the {self._sliced_steps} steps of the first "
-                "swarm.batches call. If the loop calls it once per epoch, use "
+                f"all rounds of the run are complete after the {self._sliced_steps} steps of the "
+                "first swarm.batches call. If the loop calls it once per epoch, use "
                 "Swarm(..., total_steps=epochs * len(loader)), and create the run again"
             )
         if not self._has_warned_of_end:
@@ -693,7 +701,7 @@ class Swarm:
             seed = shuffling_seed(loader, self.seed, self._session.channel.ranks.rank)
         num_batches = length_of(loader)
         num_used = num_batches or 0
-        if steps_per_epoch is not None:  # the loop may drop the remainder
+        if steps_per_epoch is not None:  # the loop may drop an incomplete last accumulation
             num_used = min(num_used, steps_per_epoch * watch.batches_per_step)
 
         while not self.is_over:
@@ -712,18 +720,17 @@ class Swarm:
                 num_left = num_used - cursor.index
                 if self.is_over and self._has_made_all_steps and num_left > 0 and not repeats:
                     self._warn_of_end(
-                        f"the last {num_left} batches of this pass are skipped, because the loop "
-                        f"has made the {self._sliced_steps} steps that it has declared. "
-                        f"{TOTAL_ADVICE}. To stop here on purpose, pass num_steps to "
-                        "swarm.batches. If the loop drops each epoch's remainder, pass "
-                        "steps_per_epoch"
+                        f"the last {num_left} batches of this epoch are skipped, because "
+                        f"total_steps={self._sliced_steps} was reached. {TOTAL_ADVICE}. To stop "
+                        "here on purpose, pass num_steps to swarm.batches. If the loop drops the "
+                        "incomplete last accumulation, pass steps_per_epoch"
                     )
                 if self.is_over or cursor.step_offset != self._session.pace.step_offset:
                     break
             else:
                 is_empty = cursor.epoch == epoch
                 if is_empty and not cursor.num_earlier and not self.num_steps:
-                    raise ConfigError(f"the loop has no batches. {NO_BATCHES_ADVICE}")
+                    raise ConfigError(f"the data loader is empty. {NO_BATCHES_ADVICE}")
                 if is_empty or not repeats:
                     return
 
@@ -749,8 +756,9 @@ class Swarm:
             position = declared
         elif position > declared:
             notice += (
-                f". {position - declared} of the skipped batches had no step. That is normal after "
-                "a warm-up, overflows or dropped remainders. Prefetch only inside the loader"
+                f". {position - declared} of the skipped batches had no optimizer step. This is "
+                "expected if the loop skips steps or drops incomplete accumulations. Otherwise, "
+                "do not wrap swarm.batches in a prefetcher"
             )
         self._batch_cursor.seek(position)
         watch.num_pending = 0
@@ -765,8 +773,8 @@ class Swarm:
             return
         if cursor.epoch >= math.ceil(epochs) and self._next_step < self._sliced_steps:
             self._tell(
-                "some batches led to no step, so swarm.batches starts an extra pass. To prevent "
-                "this, set num_steps to the number of optimizer steps"
+                "the optimizer step was skipped for some batches, so swarm.batches starts an "
+                "extra epoch. To prevent this, set num_steps to the number of optimizer steps"
             )
 
     def _tell(self, notice: str) -> None:
@@ -809,7 +817,7 @@ class Swarm:
         elif not self.is_over:
             raise TrainingError(
                 "training can resume, but the loss scale is now so low that all gradients would be "
-                "zero. Restart the script, and write Swarm(..., scaler=scaler) to have it reset"
+                "zero. Restart the script, and use Swarm(..., scaler=scaler) to reset the scale"
             )
 
     def _after_optimizer_step(self, optimizer: Optimizer) -> None:
@@ -859,12 +867,9 @@ class Swarm:
     def _warn_of_lost_step(self) -> None:
         advice = "End the loop when swarm.is_over is true, or loop over swarm.batches"
         if self._has_made_all_steps:
-            advice = (
-                f"This loop makes more than the {self._sliced_steps} steps that it has declared. "
-                f"{TOTAL_ADVICE}"
-            )
+            advice = f"The loop exceeds total_steps={self._sliced_steps}. {TOTAL_ADVICE}"
         self._warn_of_end(
-            f"the run is over ({self.reason}), so this step and all further ones are lost. {advice}"
+            f"the run is over ({self.reason}), so this and all later steps are ignored. {advice}"
         )
 
     def _warn_of_end(self, message: str) -> None:
@@ -874,11 +879,11 @@ class Swarm:
             warnings.warn(message, stacklevel=4)
 
     def _has_uncounted_writes(self) -> bool:
-        """Returns whether this rank's weights have changed since the last step or exchange."""
+        """Returns whether this rank's weights changed since the last step or synchronisation."""
         return bool(self._model.writes.sample.find_changed())
 
     def _check_uncounted_writes(self) -> None:
-        """Warns if the loop has modified the weights without ending a step.
+        """Warns if the loop has modified the weights, but no step was recorded.
 
         Raises:
             ConfigError: The weights were modified, and the loop must call `step` but never has.
@@ -900,14 +905,14 @@ class Swarm:
             if lacks_steps:
                 raise ConfigError(UNCOUNTED_STEPS)
             self._warn_of_end(
-                "the loop has changed the weights after the last step that Swarm has counted, and "
-                f"the run's final weights overwrite these changes. {STEP_ADVICE}. Make any other "
-                "changes after the with block"
+                "the model's weights changed after the last recorded step, and the final global "
+                f"model will overwrite these changes. {STEP_ADVICE}. Make any other changes "
+                "after the with block"
             )
         # Without this error, a sync run would finish with no contribution from this peer.
         is_awaited = self._waits_for_others and self._sliced_steps is not None
         if lacks_steps and is_awaited and not self._next_step:
-            raise ConfigError(f"the loop has ended without a step. {NO_BATCHES_ADVICE}")
+            raise ConfigError(f"the loop ended without a step. {NO_BATCHES_ADVICE}")
 
     def _check_owed_steps(self) -> None:
         """Warns if a loop in a sync run has ended before its declared number of steps.
@@ -925,19 +930,16 @@ class Swarm:
         num_owed = ((pace.slice_start or 0) // total + 1) * total - self._next_step
         if num_owed <= self._counter.num_overflows:
             return
-        owed = (
-            f"the loop has ended before the last {num_owed} of the {total} steps "
-            "that it has declared"
-        )
+        owed = f"the loop ended {num_owed} steps short of total_steps={total}"
         if pace.step_offset > 0 and self._epoch_steps and num_owed >= self._epoch_steps:
             raise ConfigError(
-                f"{owed}. {EPOCHS_ADVICE}. Then start the script again; the run waits for this "
+                f"{owed}. {EPOCHS_ADVICE}. Then restart the script; the run waits for this "
                 "peer. To end early on purpose, call swarm.stop()"
             )
         warnings.warn(
-            f"{owed}, so the run continues without them. This is normal after early stopping or "
-            f"fp16 overflows. Otherwise, note that {TOTAL_ADVICE}. After a restart, see 'Restart a "
-            "loop' in the guide 'Custom training loops'",
+            f"{owed}, so the run continues without those steps. This is normal after early "
+            f"stopping or fp16 overflows. Otherwise, note that {TOTAL_ADVICE}. After a restart, "
+            "see 'Restart a loop' in the guide 'Custom training loops'",
             stacklevel=3,
         )
 
@@ -952,8 +954,8 @@ class Swarm:
             if not is_wait_cancelled:
                 raise
             warnings.warn(
-                "the wait for the last round was interrupted, so the model has this peer's own "
-                "weights. 'decentra pull' exports the run's weights",
+                "the wait for the last round was interrupted, so the model has this peer's local "
+                "weights. Use 'decentra pull' to export the global model",
                 stacklevel=3,
             )
 

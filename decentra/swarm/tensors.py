@@ -90,7 +90,7 @@ class RunTensors:
         """Prints the buffers that may be sent to other peers. Call it before any wait or step."""
         if self._travelling and not self._is_private:
             activity.print_line(
-                f"decentra: these buffers go to the other peers if training changes them: "
+                f"decentra: these buffers are sent to other peers if training changes them: "
                 f"{self._describe(self._travelling)}. If one contains your data, such as a queue "
                 f"of examples, stop and use Swarm(..., {self._as_personal(self._travelling)})"
             )
@@ -132,7 +132,7 @@ class RunTensors:
         self._frozen.remember()
         if replaced and is_told:
             activity.print_line(
-                f"decentra: the model now has the run's values of {self._describe(replaced)}. To "
+                f"decentra: loaded the global model's values of {self._describe(replaced)}. To "
                 "keep local values, such as class weights, list them in Swarm(..., personal=[...])"
             )
 
@@ -158,7 +158,7 @@ class RunTensors:
         # If the parameters are non-finite too, training has diverged, which is handled elsewhere.
         if infinite and all(map(_is_finite, self.roles.parameters.values())):
             raise ConfigError(
-                f"training has made {self._describe(infinite)} infinite or NaN, so it cannot be "
+                f"{self._describe(infinite)} became infinite or NaN in training, so it cannot be "
                 f"averaged: keep it finite, or use Swarm(..., {self._as_personal(infinite)})"
             )
         if changed := self._private_buffers.find_changed():
@@ -191,7 +191,7 @@ class RunTensors:
         self._reported.update(names)
         warnings.warn(
             f"training changes {self._describe(names)}, which the run does not share, so the "
-            f"pulled model will differ from this one. {advice}",
+            f"exported model will differ from this one. {advice}",
             stacklevel=3,
         )
 
@@ -215,7 +215,7 @@ class RunTensors:
         tensor = getattr(entry.owner, entry.key, None)
         is_adapted = any(hasattr(module, "peft_config") for module in self._model.modules())
         if tensor is None or not tensor.is_floating_point():
-            return "An integer tensor cannot be averaged, so it stays with this peer"
+            return "An integer tensor cannot be averaged, so it stays local"
         if is_adapted:
             return (
                 "To share it, add its module to the adapter's modules_to_save. To freeze the "
@@ -223,7 +223,7 @@ class RunTensors:
             )
         if isinstance(tensor, nn.Parameter):
             return "To share it, pass parameters=model.parameters() to Swarm.create and to Swarm"
-        return "To share a buffer, give it its shape and finite values before the run is created"
+        return "To share a buffer, set its final shape and finite values before creating the run"
 
     def _describe(self, names: Collection[str]) -> str:
         return describe_names(names, self.roles.names)

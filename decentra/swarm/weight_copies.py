@@ -90,9 +90,10 @@ class WeightCopyWatch:
                 self.is_watching = False
                 warnings.warn(
                     f"{type(optimizer).__name__} keeps its own copy of the weights, which the run "
-                    "does not update. If it computes the weights from that copy, its steps undo "
-                    "each round. Use an optimizer that updates the weights in place, such as AdamW "
-                    "or SGD. For mixed precision, keep the weights in fp32 and use torch.autocast",
+                    "does not update. If it computes the weights from that copy, its steps "
+                    "overwrite the other peers' updates. Use an optimizer that updates the weights "
+                    "in place, such as AdamW or SGD. For mixed precision, keep the weights in fp32 "
+                    "and use torch.autocast",
                     stacklevel=2,
                 )
 

@@ -72,8 +72,8 @@ class WriteWatch:
         if self._loaded:
             names = describe_names(sorted(self._loaded), self._shared)
             raise ConfigError(
-                f"the loop has loaded other weights into {names}. Sending them would undo the "
-                "other peers' work. Load a checkpoint before or after the with block, and "
+                f"load_state_dict overwrote {names} during training, which would undo the "
+                "other peers' updates. Load a checkpoint before or after the with block, and "
                 "evaluate averaged weights in copy.deepcopy(model). If the write is part of "
                 "training, as for a target network, use parameter.data.copy_(values)"
             )

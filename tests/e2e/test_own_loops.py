@@ -291,7 +291,7 @@ def test_an_example_runs_as_its_docstring_says(
     for peer in peers:
         peer.wait_for_success(90)
         assert f"{peer.name}: " in peer.out
-        assert not re.search(r"decentra/\S+: UserWarning|resumes at|extra pass", peer.err)
+        assert not re.search(r"decentra/\S+: UserWarning|resumes at|extra epoch", peer.err)
         assert f"{script}:" not in peer.err, "a warning names the line of the script"
     run.host.interrupt()
 

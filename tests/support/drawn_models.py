@@ -219,7 +219,7 @@ class Outcome:
         """Returns the tensors that the warnings name. Any other warning fails the test."""
         patterns = []
         for message in self.warnings:
-            remedy = re.search(r"pulled model will differ.*personal=(\[.*\])", message)
+            remedy = re.search(r"exported model will differ.*personal=(\[.*\])", message)
             assert remedy, f"a healthy loop was warned: {message}"
             patterns += ast.literal_eval(remedy[1])
         return {name for name in self.state if any(fnmatchcase(name, each) for each in patterns)}

@@ -48,7 +48,7 @@ def describe_unsupported(tensor: Any) -> str:
 
     splits = [placement for placement in tensor.placements if not placement.is_replicate()]
     if len(splits) > 1 or any(type(placement) is not Shard for placement in splits):
-        return f"has the placements {tensor.placements}, of which only one may be a Shard"
+        return f"has the DTensor placements {tensor.placements}"
     if tensor.device_mesh.size() != dist.get_world_size():
         return f"is on only {tensor.device_mesh.size()} of {dist.get_world_size()} ranks"
     return ""

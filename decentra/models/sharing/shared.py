@@ -1,13 +1,14 @@
-"""Copies weights between a trainer's model and the vectors that it shares with its sidecar.
+"""Copies weights between a model and the flat vectors that are used to synchronise it.
 
-Terms:
-- trainer, sidecar: A peer's training process and the networking process next to it.
-- shared tensor: A parameter or buffer that is synchronised across peers.
-- fragment: A group of shared tensors that is synchronised as a unit. The trainer and the sidecar
-  exchange it as a flat fp32 vector in shared memory.
-- slot: One tensor, or a range of its rows, within a fragment's vector.
-- frozen copy: The possibly quantized weights of an MoE expert that only other peers train.
-- packed fragment: A fragment whose frozen copies the sidecar has already quantized.
+Each peer has a training process (the trainer) and a networking process (the sidecar). The model's
+tensors are synchronised in groups called fragments. The two processes pass each fragment as a flat
+fp32 vector in inter-process memory. A slot is one tensor, or a range of its rows, in that vector.
+
+In this module, "shared" always means synchronised across peers.
+
+In an MoE, a peer may train only some of the experts. The other experts are frozen: they have no
+gradients and may be stored quantized. The sidecar can quantize them in advance, and then passes
+their fragment in "packed" form, as quantized values and scales instead of fp32 values.
 
 This module performs no I/O.
 
@@ -108,7 +109,7 @@ class SharedTensor(ModelTensor):
     carry: Tensor | None = field(init=False, default=None)
 
     def prepare_training(self) -> None:
-        """Hook called before exact values are loaded into a tensor that this peer trains."""
+        """Hook called before unquantized values are loaded into a tensor that this peer trains."""
 
     def end_training(self) -> None:
         """Hook called when this peer stops training the tensor and leaves it to other peers."""
@@ -177,7 +178,7 @@ class SharedBuffer(SharedTensor):
 
 @dataclass
 class SharedExpertMatrix(SharedTensor):
-    """An expert's weight matrix, stored as a frozen copy unless this peer trains the expert."""
+    """An expert's weight matrix, frozen and possibly quantized unless this peer trains it."""
 
     owner: Projection
 
@@ -202,8 +203,8 @@ class SharedExpertMatrix(SharedTensor):
         return bits if is_on_cpu and is_worth_packing(self.shape, bits) else None
 
     def load_packed(self, values: Tensor, scales: Tensor, rows: Rows) -> None:
-        """Overwrites rows of the frozen copy with already quantized values and scales."""
-        assert self.owner.is_frozen, "a trained expert gets exact weights"
+        """Overwrites rows of the frozen matrix with already quantized values and scales."""
+        assert self.owner.is_frozen, "a trainable expert needs unquantized weights"
         self.owner.copy.write_packed(
             values, scales, rows if isinstance(rows, slice) else slice(None)
         )
@@ -215,7 +216,7 @@ class SharedExpertMatrix(SharedTensor):
             values.copy_(self.owner.read()[rows])
 
     def shift(self, values: Tensor, rows: Rows) -> None:
-        # Skip frozen copies, where rounding errors would accumulate. They are updated by `load`.
+        # Frozen experts are updated by `load` instead, so quantization errors do not accumulate.
         if not self.owner.is_frozen:
             super().shift(values, rows)
 
@@ -317,7 +318,7 @@ def _shared_parameter(model: nn.Module, owner: nn.Module, key: str) -> SharedTen
         return SharedExpertMatrix(owner, key, DENSE)
     if owner.is_frozen:
         raise ConfigError(
-            "FSDP2 fixes the shapes of parameters, so a packed expert could never be trained: "
+            "a frozen expert cannot be unfrozen for training once it is sharded with FSDP2: "
             "call decentra.models.moe.experts.unfreeze_experts(model) before fully_shard"
         )
     return ShardedTensor(owner, key, DENSE, model)
@@ -346,17 +347,18 @@ def _check_shareable(name: str, tensor: Tensor, *, may_be_empty: bool) -> None:
     problems = []
     for attribute, framework in _SHARDING_ATTRIBUTES.items():
         if hasattr(tensor, attribute):
-            problems.append(f"is a shard of {framework}")
+            problems.append(f"is sharded with {framework}")
     if sharding.is_sharded(tensor) and sharding.describe_unsupported(tensor):
         problems.append(sharding.describe_unsupported(tensor))
     if tensor.is_complex():
         problems.append("is complex")
     if tensor.is_meta and not may_be_empty:
-        problems.append("has no values yet")
+        problems.append("is on the meta device")
     if problems:
         raise ConfigError(
-            f"parameter {name} {problems[0]}; peers share tensors of real numbers, "
-            "whole or sharded by FSDP2: use DDP, fully_shard, or parameters="
+            f"parameter {name} {problems[0]}, which is not supported. Use real-valued "
+            "parameters on a CPU or GPU, either unsharded (as with DDP) or sharded over all ranks "
+            "with fully_shard. To exclude this parameter, omit it from parameters="
         )
 
 
@@ -450,7 +452,7 @@ class _AttachedSlot:
 
 @dataclass(frozen=True)
 class _AttachedFragment:
-    """A fragment's vector in shared memory, with the layout of its tensors."""
+    """A fragment's vector in inter-process memory, with the layout of its tensors."""
 
     vector_N: Tensor
     slots: list[_AttachedSlot]
@@ -499,20 +501,20 @@ class SharedModel:
         return any(shared.tensor.device.type == "cpu" for shared in parameters)
 
     def attach(self, fragments: Sequence[Fragment], vectors: Sequence[Tensor]) -> None:
-        """Associates each fragment with its shared-memory vector (fp32 [N])."""
+        """Associates each fragment with its vector in inter-process memory (fp32 [N])."""
         for fragment, vector_N in zip(fragments, vectors, strict=True):
             slots = [_AttachedSlot.of(slot) for slot in fragment.slots]
             packed_sizes = slot_sizes(fragment.slots, self.packed_bits)
             self._fragments[fragment.id] = _AttachedFragment(vector_N, slots, packed_sizes)
 
     def detach(self) -> None:
-        """Drops all references to the shared memory."""
+        """Drops all references to the inter-process memory."""
         self._fragments = {}
 
     def release(self) -> None:
         """Detaches the vectors and restores `requires_grad` so that the model can rejoin a run.
 
-        Frozen experts remain in their frozen storage format.
+        Frozen experts keep their storage format, which may be quantized.
         """
         for name in self._frozen_names:
             self.shared[name].tensor.requires_grad_(True)
@@ -525,7 +527,7 @@ class SharedModel:
         """Stops training the given tensors and frees their gradients and optimizer state.
 
         If a tensor from an earlier call is no longer in `names`, its training resumes at the next
-        "load" transfer, which provides its exact values.
+        "load" transfer, which provides its unquantized values.
 
         Args:
             names: The names of the tensors that only other peers train.

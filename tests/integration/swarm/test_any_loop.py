@@ -133,7 +133,7 @@ async def test_a_loop_without_batches_gets_an_error(
 ) -> None:
     model = one_weight()
     swarm = InProcessSwarm("", model, total_steps=total_steps)
-    with pytest.raises(ConfigError, match=r"the loop has no batches.*drop_last=False"):
+    with pytest.raises(ConfigError, match=r"the data loader is empty.*drop_last=False"):
         await run_alone(tmp_path, model, swarm, lambda: list(swarm.batches(wrap([]))))
 
 
@@ -170,7 +170,7 @@ async def test_a_loop_whose_steps_nobody_counts_gets_the_line_to_write(
             else:
                 model.weight.data += 1
 
-    with pytest.raises(ConfigError, match=r"counted no step.*swarm\.step\(\)"):
+    with pytest.raises(ConfigError, match=r"no step was recorded.*swarm\.step\(\)"):
         await run_alone(tmp_path, model, swarm, train)
     assert model.weight.item() == (2 if uses_batches else 4), "`batches` says so after the first"
 

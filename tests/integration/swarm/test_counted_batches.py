@@ -246,9 +246,9 @@ def test_a_script_that_skips_its_epochs_twice_is_told_what_to_write() -> None:
 @pytest.mark.parametrize(
     ("kind", "miscount", "message"),
     [
-        ("steps from 0", -2, "more than the 10 steps that it has declared"),
-        ("epochs from 0", -2, "the last 2 batches of this pass are skipped"),
-        ("epochs from 0", 2, "before the last 2 of the 14 steps"),
+        ("steps from 0", -2, "exceeds total_steps=10"),
+        ("epochs from 0", -2, "the last 2 batches of this epoch are skipped"),
+        ("epochs from 0", 2, "2 steps short of total_steps=14"),
     ],
 )
 def test_a_wrong_total_gets_one_warning(kind: str, miscount: int, message: str) -> None:
@@ -290,7 +290,7 @@ async def test_an_endless_stream_without_steps_gets_one_warning(tmp_path: Path) 
                 step()
 
     (message,) = await warnings_of(tmp_path, train)
-    assert "In a warm-up that is normal" in message
+    assert "skips these steps on purpose" in message
 
 
 @in_event_loop
@@ -363,7 +363,7 @@ async def test_a_write_after_the_end_is_named(tmp_path: Path) -> None:
         model.weight.data += 1
 
     (message,) = await warnings_of(tmp_path, train)
-    assert "changed the weights after the last step" in message
+    assert "weights changed after the last recorded step" in message
 
 
 @pytest.mark.parametrize("calls_step", [False, True])

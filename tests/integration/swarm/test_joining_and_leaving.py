@@ -56,7 +56,7 @@ async def test_a_model_of_another_shape_is_refused(tmp_path: Path) -> None:
 def test_a_model_that_cannot_be_shared_is_refused() -> None:
     with pytest.raises(ConfigError, match="no parameter of the model has requires_grad"):
         Swarm("", nn.Linear(2, 2).requires_grad_(False))
-    with pytest.raises(ConfigError, match="weight has no values yet"):
+    with pytest.raises(ConfigError, match="weight is on the meta device"):
         Swarm("", nn.Linear(2, 2, device="meta"))
     model = one_weight()
     with pytest.raises(ConfigError, match="got a tuple"):
@@ -161,7 +161,7 @@ async def test_a_loop_without_a_total_is_refused_in_a_run_with_epochs(tmp_path: 
             await in_thread(pair.step)
 
 
-@pytest.mark.filterwarnings("ignore:.*(are lost|overwrite these changes)")
+@pytest.mark.filterwarnings("ignore:.*(are ignored|overwrite these changes)")
 @in_event_loop
 async def test_a_loop_that_trains_past_the_end_still_gets_the_last_weights(tmp_path: Path) -> None:
     model = one_weight()
@@ -197,7 +197,7 @@ async def test_finish_warns_if_the_sidecar_leaves_without_the_last_weights(tmp_p
     model = one_weight()
     async with paired(model, layout_of(model, tmp_path)) as pair:
         await pair.proxy.stop(None, {"reason": "the host is offline"})
-        with pytest.warns(UserWarning, match="does not hold the run's final weights: the host is"):
+        with pytest.warns(UserWarning, match="final global model was not loaded: the host is"):
             await in_thread(pair.loop.finish)
 
 
@@ -217,7 +217,7 @@ async def test_training_without_counted_steps_is_an_error_at_the_end(tmp_path: P
         assert model.weight.item() == 4.0, "the script still has its training"
 
 
-@pytest.mark.filterwarnings("ignore:.*further ones are lost")
+@pytest.mark.filterwarnings("ignore:.*later steps are ignored")
 @in_event_loop
 async def test_finish_unfreezes_the_model_and_says_why_it_lacks_the_last_weights(
     tmp_path: Path,

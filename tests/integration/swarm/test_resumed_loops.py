@@ -188,7 +188,7 @@ async def test_a_restart_skips_a_warm_up_and_says_so(
         await move_to(pair, 3)
         batches = pair.loop.batches(range(99), 15, batches_per_step=2)
         assert await train(pair, batches, 1) == [26, 27]
-    assert "20 of the skipped batches had no step" in capsys.readouterr().err
+    assert "20 of the skipped batches had no optimizer step" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("wrap", [list, iter])
@@ -204,7 +204,7 @@ async def test_a_loop_with_a_loader_for_each_pass_goes_on_in_the_right_one(
         batches = chain(*passes)
         assert await train(pair, batches, 5) == list(range(16, 26))
         await move_to(pair, 1)
-        with pytest.raises(ConfigError, match="start the script again"):
+        with pytest.raises(ConfigError, match="restart the script"):
             await train(pair, batches, 1)
 
 

@@ -122,7 +122,7 @@ async def test_a_peer_gets_the_frozen_tensors_and_keeps_its_personal_ones(
         assert torch.equal(model.order, first.order)
         assert_equal(model.head.state_dict(), own_head)
     said = capsys.readouterr().err
-    assert "the run's values of order, stem.0.weight, stem.0.bias, mask." in said
+    assert "global model's values of order, stem.0.weight, stem.0.bias, mask." in said
     assert "if training changes them: queue." in said
 
 
@@ -206,7 +206,7 @@ async def test_a_change_that_the_result_would_lack_is_named_once(tmp_path: Path)
         ):
             await pair.snapshot()
         model.order += 1
-        with pytest.warns(match="changes order, .* stays with this peer"):
+        with pytest.warns(match="changes order, .* stays local"):
             await pair.snapshot()
         model.body = nn.Linear(4, 4)
         with pytest.warns(match=r"changes body\.weight, body\.bias, .* before the run is created"):

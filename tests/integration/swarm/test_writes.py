@@ -55,7 +55,7 @@ async def test_a_checkpoint_is_an_error_at_the_next_step(part: str, tmp_path: Pa
     model = make_agent()
     async with paired(model, layout_of(model, tmp_path)) as pair:
         load_other(model.get_submodule(part))
-        with pytest.raises(ConfigError, match=r"loaded other weights into .*online\.0\.weight"):
+        with pytest.raises(ConfigError, match=r"load_state_dict overwrote .*online\.0\.weight"):
             pair.step()
         assert pair.loop.num_steps == 0
 
@@ -71,7 +71,7 @@ async def test_a_checkpoint_after_the_last_step_is_not_sent(
         load_other(model)
         reading = asyncio.create_task(snapshot_of(pair.proxy, DENSE))
         serve = pair.loop.finish if is_finishing else partial(pair.loop.wait_until, reading.done)
-        with pytest.raises(ConfigError, match="loaded other weights"):
+        with pytest.raises(ConfigError, match="load_state_dict overwrote"):
             await in_thread(serve)
         assert torch.equal(pair.proxy.memory.live(DENSE), sent_N)
         reading.cancel()
@@ -102,7 +102,7 @@ async def test_a_load_through_another_owner_is_an_error(kind: str, tmp_path: Pat
     loaded = model[1] if kind == "tied" else model
     async with paired(model, layout_of(model, tmp_path)) as pair:
         loaded.load_state_dict(loaded.state_dict())
-        with pytest.raises(ConfigError, match="loaded other weights"):
+        with pytest.raises(ConfigError, match="load_state_dict overwrote"):
             await in_thread(pair.step)
 
 
@@ -138,7 +138,7 @@ async def test_a_load_into_a_trainable_target_gets_the_line_to_write(tmp_path: P
     model = make_agent()
     async with paired(model, layout_of(model, tmp_path)) as pair:
         model.target[0].load_state_dict(model.online[0].state_dict())
-        with pytest.raises(ConfigError, match=r"into target\..*copy_"):
+        with pytest.raises(ConfigError, match=r"overwrote target\..*copy_"):
             pair.step()
 
 
