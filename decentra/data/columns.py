@@ -64,7 +64,7 @@ def check_columns(
         UnclearColumns: If `columns` is None and the format is unknown or ambiguous.
     """
     names = list(cells)
-    found = f"{source}: has the columns {', '.join(names):.200}"
+    found = f"{source}: found the columns {', '.join(names):.200}"
     if columns is not None:
         missing = [name for name in columns.names if find_column(names, name) is None]
         if missing:
@@ -82,14 +82,14 @@ def check_columns(
     roles = _guess_text(cells) if needs_text else _guess_roles(cells)
     if not roles:
         raise DataError(
-            f"{found}; expected a row for each example, with {EXPECTED_COLUMNS}. "
+            f"{found}; expected one example per row, with {EXPECTED_COLUMNS}. "
             "For other names, add --columns with the roles prompt and answer"
         )
     suggestion = ",".join(f"{role}={printable_name(name)}" for role, name in roles)
     if needs_text:
-        problem = "this model reads only plain text. Specify the text column, such as"
+        problem = "the tokenizer has no chat template. Specify a text column, such as"
     elif find_format(names) == "text":
-        problem = "to learn the text alone, add --columns text=text; to learn answers,"
+        problem = "to train on the text only, pass --columns text=text; to train on answers, pass"
     else:
         problem = f"expected {EXPECTED_COLUMNS}. Specify the column roles, such as"
     raise UnclearColumns(f"{found}; {problem} --columns {shlex.quote(suggestion)}", suggestion)

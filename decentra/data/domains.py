@@ -85,7 +85,7 @@ def read_embedded_domain(
         if len(text) >= num_bytes:
             break
     if len(text) < num_bytes:
-        raise DataError(f"embedded domain '{name}' has {len(text)} bytes here, not {num_bytes}")
+        raise DataError(f"embedded domain '{name}' has {len(text)} bytes; expected {num_bytes}")
 
     train_bytes = num_bytes - held_out_bytes
     return DomainText(

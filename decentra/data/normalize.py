@@ -188,10 +188,10 @@ def normalize_row(
         notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")
     unknown_keys = {key for message in values.get("messages", []) for key in message} - KNOWN_KEYS
     if unknown_keys:
-        notes.append(f"only the chat template sees the keys {', '.join(sorted(unknown_keys)):.500}")
+        notes.append(f"keys used only by the chat template: {', '.join(sorted(unknown_keys)):.500}")
     encodable = as_json.encode(errors="replace").decode()
     if encodable != as_json:
-        notes.append("half of a surrogate pair is replaced by '?'")
+        notes.append("unpaired Unicode surrogates are replaced by '?'")
     return DataRow(origin, json.loads(encodable), notes=notes)
 
 
@@ -202,7 +202,7 @@ def _filled_cells(raw: Any, columns: ColumnMap | None) -> dict[str, Any]:
     is a valid answer.
     """
     if raw is None:
-        raise UnusableRow("the line is not valid JSON, or in CSV has too few or too many cells")
+        raise UnusableRow("the line is not valid JSON, or has the wrong number of CSV fields")
     if not isinstance(raw, dict):
         raise UnusableRow('the row is not an object, such as {"messages": [...]}')
     answers: list[str | None] = ["output", "response"]
@@ -273,7 +273,7 @@ def _take_known(raw: dict[str, Any], names: list[str]) -> tuple[dict[str, Any], 
     match raw.get("output"):
         case [str(), str()]:  # Older LLaMA-Factory datasets store preference pairs in this form.
             notes.append(
-                "the two texts in 'output' become one JSON list; if one is a worse answer, "
+                "the two texts in 'output' are treated as one JSON list; for preference data, "
                 "save them as chosen and rejected"
             )
     return _take_values(raw, other_format), notes
@@ -331,7 +331,7 @@ def _split_implicit_prompt(chosen: str, rejected: str) -> dict[str, Any]:
     common_start = os.path.commonprefix([chosen[:-1], rejected])  # noqa: RUF071
     prompt = _IMPLICIT_PROMPT.match(common_start)
     if prompt is None:
-        raise UnusableRow("no prompt; expected that column, or two answers that begin with it")
+        raise UnusableRow("no prompt column, and the two answers do not start with a common prompt")
     return {"prompt": prompt[0], "completion": chosen[prompt.end() :]}
 
 

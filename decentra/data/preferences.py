@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from decentra.data.chats import UnusableRow
 
-DPO_ADVICE = "peers/dpo.py also learns from rejected answers, if they come in pairs"
+DPO_ADVICE = "peers/dpo.py also trains on rejected answers, given chosen/rejected pairs"
 MAX_CLASS_NAME_WORDS = 4
 
 # All patterns are matched against the result of `snake_case`.

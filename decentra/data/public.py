@@ -59,8 +59,8 @@ def hub_folder_url(pinned_name: str) -> str:
 def describe_url_risk(dataset: DatasetSpec) -> str:
     """Returns the privacy warning to show before a peer downloads from the organiser's URL."""
     return (
-        f"the run's dataset is at {dataset.source}. That server sees your address, and if it is "
-        "in your own network, its contents are exposed to the run"
+        f"the run's dataset is at {dataset.source}. That server will see your IP address. If it "
+        "is on your private network, its contents are exposed to the run"
     )
 
 
@@ -87,7 +87,7 @@ def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
     """
     if own_choice is None and dataset.is_url:
         raise ConfigError(
-            f"{describe_url_risk(dataset)}. To agree, give 'join' the option "
+            f"{describe_url_risk(dataset)}. To accept this, run 'join' with "
             f"--dataset {dataset.source}; or train on your own --data"
         )
     if own_choice is None:
@@ -100,7 +100,7 @@ def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
     folder = Path(own_choice).expanduser()
     if not folder.is_dir():
         raise ConfigError(
-            f"--dataset {own_choice}: expected the folder that has {dataset.files[0].name}, "
+            f"--dataset {own_choice}: expected the folder that contains {dataset.files[0].name}, "
             "as a path or a plain http(s) URL"
         )
     return str(folder.absolute())
@@ -141,7 +141,7 @@ def locate_present(
     is_copy = present.files == chosen_for.files
     if is_copy and (is_folder_url(url) or _has_files_of(present, Path(own_choice).expanduser())):
         return locate(present, own_choice)
-    remedy = f"give it --dataset {present.source}" if present.is_url else "leave out --dataset"
+    remedy = f"pass --dataset {present.source}" if present.is_url else "omit --dataset"
     raise ConfigError(
         f"--dataset {own_choice} is not a copy of the run's current dataset, {present.name}. "
         f"Restart 'decentra join' with a copy of that dataset, or {remedy}"

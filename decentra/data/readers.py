@@ -68,7 +68,7 @@ def read_raw_rows(path: Path, split: str | None, report: RowReport) -> RawRows:
         elif path.is_file():
             yield from _unwrap_rows(_READERS[_suffix(path)](path), path, report)
         else:  # Reading from a pipe would block.
-            raise DataError(f"{path}: not a regular file; save its contents to one first")
+            raise DataError(f"{path}: not a regular file; save its contents to a file first")
 
 
 def read_passages(path: Path) -> Iterator[str]:
@@ -97,7 +97,7 @@ def read_card(folder: Path, split: str | None) -> set[Path] | None:
     from datasets import load_dataset_builder
 
     card = folder / "README.md"
-    with _map_errors(card, "lists no files to train on; give --data the files themselves"):
+    with _map_errors(card, "lists no training files; pass the files to --data directly"):
         if not card.is_file() or not _CARD_WITH_CONFIGS.match(card.read_bytes()):
             return None
         with TemporaryDirectory() as lock_folder:

@@ -156,8 +156,7 @@ class RemoteFile(io.RawIOBase):
                 reason = f"{self._url} cannot be fetched ({error!s:.200})"
                 if self.on_outage is None or not _may_pass(error):
                     raise DataError(
-                        f"{reason}; "
-                        "it has to be public, and its server has to be reachable from here"
+                        f"{reason}; the URL must be public and reachable from this machine"
                     ) from None
                 if pause_s == FIRST_PAUSE_S:
                     self.on_outage(reason)
@@ -180,7 +179,7 @@ class RemoteFile(io.RawIOBase):
         self._check_size(size)
         data: bytes = answer.read(num_bytes)
         if part != f"bytes {wanted}" or len(data) < num_bytes:
-            raise ConnectionError(f"expected bytes {wanted}, got {len(data)} of {part!r:.40}")
+            raise ConnectionError(f"expected bytes {wanted}, got {len(data)} bytes of {part!r:.40}")
         return data
 
     def _download(self, answer: Any) -> IO[bytes]:
@@ -188,7 +187,7 @@ class RemoteFile(io.RawIOBase):
         folder = Path(tempfile.gettempdir())
         if self.size > max(CHUNK_BYTES, shutil.disk_usage(folder).free - MIN_FREE_BYTES):
             raise DataError(
-                f"{self._url} does not support range requests, and {folder} has no room for its "
+                f"{self._url} does not support range requests, and {folder} has no space for its "
                 f"{self.size / 1e9:.1f} GB; set TMPDIR to a folder on another disk"
             )
         copy = tempfile.TemporaryFile()  # noqa: SIM115  # Closed by `RemoteFile.close`.
@@ -203,7 +202,7 @@ class RemoteFile(io.RawIOBase):
     def _check_size(self, announced: str) -> None:
         is_number = announced.isascii() and announced.isdecimal() and len(announced) < 20
         if not is_number or int(announced) == 0:
-            raise DataError(f"{self._url}: expected the size of a file, got {announced!r:.40}")
+            raise DataError(f"{self._url}: expected a file size, got {announced!r:.40}")
         if self.size not in (0, int(announced)):
             raise DataError(
                 f"{self._url} has {announced} bytes, but the run declares {self.size}; "

@@ -59,16 +59,16 @@ def read_rows(
         if path.is_dir() and not is_saved_dataset(path):
             files = _keep_usable(_find_split(path, split, report), report, columns, needs_text)
             if not files:
-                raise DataError(f"{path}: nothing to learn from was found; {report}")
+                raise DataError(f"{path}: no usable training data was found; {report}")
             sources |= {(file.resolve(), None): file for file in files}
         elif path.is_file() and split is not None:
-            raise DataError(f"{path}: a file has no splits; leave out :{split}")
+            raise DataError(f"{path}: a file has no splits; omit :{split}")
         else:
             sources[path.resolve(), split] = path
     wants_answers = columns is not None and columns.text is None
     if wants_answers and sources and all(map(is_plain_text, sources.values())):
         raise DataError(
-            f"{next(iter(sources.values()))}: is plain text, and --columns expects a table; "
+            f"{next(iter(sources.values()))}: plain text file, but --columns expects a table; "
             f"save the table as .csv, .tsv or .jsonl with these columns; {report}"
         )
     for (_, split), path in sources.items():
@@ -86,7 +86,7 @@ def check_is_one_split(locations: Sequence[str | Path]) -> None:
         names = [str(file.relative_to(path)) for file in walk(path, RowReport())]
         if evaluation_files := find_evaluation_files(names):
             raise DataError(
-                f"{path} has files for tests or validation; "
+                f"{path} contains test or validation files; "
                 f"specify the file to evaluate on, such as {path / min(evaluation_files)}"
             )
 
@@ -95,7 +95,7 @@ def _find_split(folder: Path, split: str | None, report: RowReport) -> Iterator[
     """Yields the files in `folder` that belong to `split`, which defaults to the training split."""
     declared_files = read_card(folder, split)
     if declared_files is None and split is not None:
-        raise DataError(f"{folder} declares no splits; give --data the files of '{split}'")
+        raise DataError(f"{folder} declares no splits; pass the files of '{split}' to --data")
     paths = {str(path.relative_to(folder)): path for path in walk(folder, report)}
     evaluation_files = find_evaluation_files(list(paths))
     for name, path in paths.items():
@@ -155,7 +155,7 @@ def _read_source(
 ) -> Iterator[DataRow]:
     """Yields the normalised rows of one file or dataset. Raises DataError if there are none."""
     if path.suffix in _SPREADSHEET_SUFFIXES:
-        raise DataError(f"{path}: spreadsheets are not read; save the table as .csv, in UTF-8")
+        raise DataError(f"{path}: spreadsheets are not supported; save the table as .csv, in UTF-8")
     if is_plain_text(path):
         yield from _read_document(path)
         return
@@ -167,10 +167,10 @@ def _read_source(
         cells |= {name: value for name, value in raw.items() if not cells.get(name)}
     if not cells:
         reasons = (f"{place}: {normalize_row(raw, place).skip_reason}" for place, raw in sample)
-        raise DataError(f"{path}: no rows can be read; {next(reasons, 'it has none')}")
+        raise DataError(f"{path}: no rows can be read; {next(reasons, 'it is empty')}")
     if columns is not None and is_unrelated(cells, columns):
         add_to_tally(
-            report.notes, "--columns does not fit a file, which is read as usual", str(path)
+            report.notes, "--columns is ignored for a file without those columns", str(path)
         )
         columns = None
     check_columns(str(path), cells, columns, needs_text=needs_text)

@@ -306,5 +306,5 @@ def _check_sizes(name: str, sizes: Mapping[str, int], max_bytes: int | None) -> 
     if max_bytes is not None and total_bytes > max_bytes:
         raise IntegrityError(
             f"the weights of {name} have {total_bytes} bytes, but a model of the declared size "
-            f"has {max_bytes} at most; ask whoever gave you this model"
+            f"has {max_bytes} at most; contact the model's provider"
         )

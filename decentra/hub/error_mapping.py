@@ -35,7 +35,7 @@ def explain_hub_error(error: BaseException, source: object, if_missing: str) -> 
 
     if is_disk_full(error):
         return (
-            f"the disk of {constants.HF_HUB_CACHE} is full, so the download has stopped. "
+            f"the download failed because the disk of {constants.HF_HUB_CACHE} is full. "
             "Free some space, or set HF_HOME to a folder on another disk, and try again"
         )
     # The client wraps the HTTP error in other errors, such as "not found in the cache".
@@ -80,7 +80,7 @@ def _explain_answer(error: Any, name: str, if_missing: str) -> str:
     from huggingface_hub import constants, errors
 
     status = error.response.status_code
-    reason = f"The Hub says: {_one_line(error.server_message or error)}"
+    reason = f"Server message: {_one_line(error.server_message or error)}"
     if isinstance(error, errors.GatedRepoError):
         return (
             f"access is gated. Accept the terms at {constants.ENDPOINT}/{name}, and {LOG_IN}; "
@@ -89,12 +89,14 @@ def _explain_answer(error: Any, name: str, if_missing: str) -> str:
     if isinstance(error, errors.RepositoryNotFoundError):
         return f"{if_missing}. Check the name; if it is private, {LOG_IN}. {reason}"
     if isinstance(error, errors.RevisionNotFoundError):
-        return f"the Hugging Face Hub has no such revision; check what follows the @. {reason}"
+        return (
+            f"the Hugging Face Hub has no such revision; check the revision after the @. {reason}"
+        )
     if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-        return f"the Hugging Face Hub refuses access; {LOG_IN}, with a valid token. {reason}"
+        return f"the Hugging Face Hub denied access; {LOG_IN}, using a valid token. {reason}"
     if status == HTTPStatus.TOO_MANY_REQUESTS:
         return (
-            "the rate limit of the Hugging Face Hub is reached. Try again in a few minutes; "
+            "the rate limit of the Hugging Face Hub was exceeded. Try again in a few minutes; "
             f"for a higher limit, {LOG_IN}. {reason}"
         )
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR:

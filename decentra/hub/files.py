@@ -83,7 +83,7 @@ def read_json(path: Path) -> dict[str, Any]:
         data = path.read_bytes()
     except FileNotFoundError:
         raise ConfigError(
-            f"{path.parent} has no {path.name}; give the folder of a complete model"
+            f"{path.parent} has no {path.name}; pass the folder of a complete model"
         ) from None
     return parse_json(data, str(path))
 
@@ -118,7 +118,7 @@ class TensorFiles:
             missing = weight_map.keys() - self._shard_by_tensor.keys()
             if missing:
                 raise IntegrityError(
-                    f"{folder}: {len(missing)} tensors of the index are missing from the files, "
+                    f"{folder}: {len(missing)} tensors listed in the index are missing, "
                     f"such as {min(missing)}; fetch it again"
                 )
             if not self._shard_by_tensor:
@@ -186,7 +186,7 @@ def _missing_shard_error(path: Path) -> ConfigError:
         return ConfigError(f"{folder} is an adapter; see 'decentra model merge --whole'")
     expected = f"expected {WEIGHTS_FILE} or {INDEX_FILE} with all its parts"
     if path.name == WEIGHTS_FILE:
-        return ConfigError(f"{folder} has no finished model; {expected}")
+        return ConfigError(f"{folder} has no model weights; {expected}")
     return ConfigError(f"{folder} is an incomplete download: {path.name} is missing; {expected}")
 
 

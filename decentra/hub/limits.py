@@ -72,9 +72,9 @@ def run_with_limits(
             os.waitpid(pid, 0)
     if not result:
         raise IntegrityError(
-            f"{description} takes more than {cpu_s} s or {memory_bytes >> 20} MiB of memory, "
-            "which no real model needs, or it crashes a library; ask whoever gave you this model, "
-            "and report it to decentra if the model is a well-known one"
+            f"{description} crashed, or takes more than {cpu_s} s or {memory_bytes >> 20} MiB of "
+            "memory. The model's files may be corrupt or malicious; contact the model's provider. "
+            "If this is a well-known model, report a bug to decentra"
         )
     return json.loads(result)
 

@@ -191,7 +191,7 @@ def sanitise(name: str, data: bytes) -> bytes:
     except RecursionError:
         raise IntegrityError(f"{origin} is nested too deeply") from None
     remark = _remark_on_version(values)
-    warn_of_dropped(f"{name}{remark}: ignoring keys that are not known", dropped)
+    warn_of_dropped(f"{name}{remark}: ignoring unknown keys", dropped)
     return _encode(name, allowed)
 
 
@@ -255,7 +255,7 @@ def check_links(folder: Path) -> None:
         is_copied = is_auxiliary_file(name) or name in other_copied
         if is_copied and not any(map(real.is_relative_to, [root, *blob_folders])):
             raise IntegrityError(
-                f"{path} is a link that leads out of the folder; replace it with a copy"
+                f"{path} is a symlink to a path outside the folder; replace it with a copy"
             )
 
 
@@ -429,7 +429,7 @@ def _filter_prompt_format(values: Json, dropped: list[str]) -> Json:
     has_flags = all(isinstance(known[key], bool | None) for key in known.keys() - {"kind"})
     if known.get("kind") not in get_args(PromptKind) or not has_flags:
         raise IntegrityError(
-            f"the model's {PROMPT_FORMAT_FILE}: expected a kind of prompt and flags, "
+            f"the model's {PROMPT_FORMAT_FILE}: expected a valid 'kind' and boolean flags, "
             f"got {known!r:.200}; fetch the model again"
         )
     return known

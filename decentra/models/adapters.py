@@ -117,7 +117,7 @@ def make_lora_config(
         if has_experts:
             _require_match(projections, targets, "at least one expert projection")
         if with_dense:
-            _require_match(layers, targets, "at least one layer that all peers train")
+            _require_match(layers, targets, "at least one non-expert layer")
         projections = _matching(projections, targets)
         layers = _matching(layers, targets)
     elif not with_dense:

@@ -124,7 +124,7 @@ def _save_pretrained(model: PreTrainedModel, save_directory: str | Path, **_igno
     if any(matrix.is_frozen and matrix.frozen_bits < 32 for matrix in matrices):
         warnings.warn(
             "other peers' experts are saved from their reduced-precision frozen copies; "
-            "use 'decentra pull' to get the exact model",
+            "use 'decentra pull' to get the full-precision model",
             stacklevel=2,
         )
     folder = Path(save_directory)

@@ -101,7 +101,7 @@ def split_into_windows(tokens_N: Tokens, seq_len: int) -> Tensor:
     if len(tokens_N) <= seq_len:
         raise DataError(
             f"evaluation needs more than {seq_len} tokens (one window), got {len(tokens_N)}; "
-            "give a longer text"
+            "use a longer text"
         )
     return tokens_N.long().unfold(0, seq_len + 1, seq_len)
 

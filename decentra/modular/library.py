@@ -91,7 +91,7 @@ def add_adapters(
             "add adapters that already have embeddings in a separate command"
         )
     if columns is not None and not data:
-        raise ConfigError("--columns has no effect without --data; leave it out")
+        raise ConfigError("--columns has no effect without --data; omit the option")
     locations = _parse_specs(specs, taken=existing.names() if existing else [])
 
     with ExitStack() as stack:
@@ -157,7 +157,7 @@ def _parse_specs(specs: Sequence[str], taken: Sequence[str]) -> dict[str, str]:
             name = expand_path(spec).resolve().name.partition("@")[0]
         if not ADAPTER_NAME.fullmatch(name):
             raise ConfigError(
-                f"{spec}: a name has up to 64 letters, digits, '.', '-' and '_'; write NAME=ADAPTER"
+                f"{spec}: names allow up to 64 letters, digits, '.', '-' and '_'; use NAME=ADAPTER"
             )
         if name.casefold() in map(str.casefold, [BASE_NAME, *taken, *locations]):
             raise ConfigError(

@@ -74,13 +74,13 @@ class MergeRows:
         if method == "regmean" and len(self.samples) != num_models:
             raise ConfigError(
                 f"regmean needs --data for each of the {num_models} adapters, with a sample of its "
-                f"owner's rows; got it {len(self.samples)} times"
+                f"owner's rows; got {len(self.samples)}"
             )
         if method == "soup" and not self.held_out:
             raise ConfigError("soup needs held-out data to select models; pass it with --eval-data")
         if len(self.held_out) not in (0, 1, num_models):
             raise ConfigError(
-                f"expected --eval-data once, or for each model; got it {len(self.held_out)} times"
+                f"expected --eval-data once, or once per model; got {len(self.held_out)}"
             )
         if self.columns is not None and not self.samples and not self.held_out:
             raise ConfigError("--columns has no effect without --data or --eval-data")
@@ -163,7 +163,7 @@ def _check_has_effect(
             f"{config.method} needs the common base model to compute task vectors; pass --base"
         )
     if origin.base is not None and not (reads_base or has_adapter or rows.held_out):
-        raise ConfigError(f"--base has no effect on {config.method}; leave it out")
+        raise ConfigError(f"--base has no effect on {config.method}; omit the option")
     joins_base = origin.base is not None and (reads_base or (has_adapter and is_whole))
     if len(origin.sources) == 1 and not joins_base:
         raise ConfigError(

@@ -242,7 +242,7 @@ def open_checkpoints(stack: ExitStack, sources: Sequence[Source]) -> list[Checkp
         for name in sorted(expected.keys() | found.keys()):
             if found.get(name) != expected.get(name):
                 raise ConfigError(
-                    f"{source.name}: the shape of {name} is {found.get(name)}, "
+                    f"{source.name}: the shape of {name} is {found.get(name)}, but "
                     f"{sources[0].name} has {expected.get(name)}; {_DO_NOT_MERGE}"
                 )
     return checkpoints
@@ -271,7 +271,9 @@ def _check_same_architecture(first: Source, other: Source) -> None:
         expected, value = (getattr(config, key, None) for config in configs)
         if value == expected:
             continue
-        difference = f"{other.name}: {key} is {value!s:.200}, {first.name} has {expected!s:.200}"
+        difference = (
+            f"{other.name}: {key} is {value!s:.200}, but {first.name} has {expected!s:.200}"
+        )
         if key in _DEFINING_CONFIG_KEYS:
             raise ConfigError(f"{difference}; {_DO_NOT_MERGE}")
         warnings.warn(f"{difference}; check the result's config.json", stacklevel=1)

@@ -98,7 +98,7 @@ def test_keys_that_name_code_are_dropped_and_named_at_any_depth(model_type: str)
     expected: dict[str, Any] = {"model_type": model_type}
     if model_type != "llama":
         values["text_config"] = HOSTILE | {"hidden_size": 8, "per_layer_config": {"0": HOSTILE}}
-    with pytest.warns(UserWarning, match="ignoring keys.*'attn_implementation'"):
+    with pytest.warns(UserWarning, match="ignoring unknown keys.*'attn_implementation'"):
         allowed = admit("config.json", values)
     text_config = allowed.pop("text_config", {"hidden_size": 8})
     assert allowed == expected
@@ -142,7 +142,7 @@ def test_a_model_computes_the_same_after_the_sanitiser(tmp_path: Path) -> None:
     tokens_BT = torch.tensor([[1, 5, 9, 42, 7]])
     expected = transformers.AutoModelForCausalLM.from_pretrained(folder)(tokens_BT).logits
     (folder / "config.json").write_text(json.dumps(values | HOSTILE))
-    with pytest.warns(UserWarning, match="ignoring keys"):
+    with pytest.warns(UserWarning, match="ignoring unknown keys"):
         assert torch.equal(load_model(folder)(tokens_BT).logits, expected)
 
 

@@ -206,7 +206,7 @@ def test_the_next_start_resumes_an_intact_download(is_damaged: bool, hub: FakeHu
     weights = (hub.folder / WEIGHTS_FILE).read_bytes()
     hub.outage_at_bytes = len(weights) / 2
     hub.outage_statuses = [403]
-    with pytest.raises(ConfigError, match="refuses access"):
+    with pytest.raises(ConfigError, match="denied access"):
         download_weights(f"{NAME}@{COMMIT}")
     if is_damaged:
         (unfinished,) = Path(constants.HF_HUB_CACHE).rglob("*.incomplete")

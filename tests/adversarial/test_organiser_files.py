@@ -218,13 +218,13 @@ def test_a_model_of_another_size_than_announced_is_refused(
         {"model_type": "llava", "text_config": {"model_type": "qwen2", "num_hidden_layers": 10**9}},
         {"model_type": "gpt_neo", "max_position_embeddings": 10**6},
     ],
-    ids=["lists", "masks"],
+    ids=["lists", "buffers"],
 )
 def test_a_configuration_is_built_under_limits(
     values: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("decentra.models.hf.pretrained.BUILD_CPU_S", 2)
-    with pytest.raises(IntegrityError, match=r"MiB of memory|larger masks"):
+    with pytest.raises(IntegrityError, match=r"MiB of memory|specifies buffers"):
         config_from_bytes(json.dumps(values).encode())
 
 

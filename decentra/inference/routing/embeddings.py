@@ -84,7 +84,7 @@ def read_embeddings(folder: Path, encoder: SentenceEncoder) -> Tensor:
             probe_1D = file.get_tensor("probe")
             questions_ND = file.get_tensor("questions")
     except safetensors.SafetensorError as error:
-        raise IntegrityError(f"{path} is damaged ({error}); get it again") from None
+        raise IntegrityError(f"{path} is corrupt ({error}); get a new copy") from None
 
     expected_1D = encoder.embed([PROBE])
     is_comparable = probe_1D.shape == expected_1D.shape and probe_1D.dtype == expected_1D.dtype

@@ -61,7 +61,7 @@ class SentenceEncoder:
         self._pooling = _read_pooling(folder, self.name)
         with warnings.catch_warnings():
             if self.name.partition("@")[0] == DEFAULT_ENCODER:  # this warning is harmless for it
-                warnings.filterwarnings("ignore", ".*ignoring keys that are not known")
+                warnings.filterwarnings("ignore", ".*ignoring unknown keys")
             self._tokenizer = load_tokenizer(folder)
             self._model = load_model(self.name, has_head=False, dtype=torch.float32).eval()
         num_positions = count_positions(self._model.config) or MAX_TOKENS

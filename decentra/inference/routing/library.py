@@ -68,7 +68,7 @@ def read_library(folder: Path) -> Library:
     """
     if (folder / OLDER_INDEX_FILE).is_file():
         raise ConfigError(
-            f"{folder} is from an older decentra; create a new library from the adapters in "
+            f"{folder} has an outdated format; create a new library from the adapters in "
             f"{folder / 'parts'} with 'decentra library add'"
         )
     if not is_library(folder):
@@ -76,4 +76,4 @@ def read_library(folder: Path) -> Library:
     match read_json(folder / INDEX_FILE):
         case {"base": str(base), "encoder": str(encoder)}:
             return Library(folder, base, encoder)
-    raise IntegrityError(f"{folder / INDEX_FILE} is damaged: expected a base and an encoder")
+    raise IntegrityError(f"{folder / INDEX_FILE} is corrupt: expected a base and an encoder")

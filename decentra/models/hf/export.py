@@ -415,8 +415,8 @@ def _check_exported(exported: Mapping[str, ExportedTensor], state: Mapping[str, 
     num_trained = sum(values.numel() for values in state.values())
     if num_exported > MAX_EXPORT_FACTOR * num_trained:
         raise IntegrityError(
-            f"the run's {EXPORTED_TENSORS_FILE} lists far more than the {num_trained} values "
-            "that were trained; contact the run's organiser"
+            f"the run's {EXPORTED_TENSORS_FILE} lists far more values than were trained "
+            f"({num_trained}); contact the run's organiser"
         )
 
 

@@ -310,9 +310,9 @@ def _check_build_limits(allowed: bytes) -> None:
         buffer_bytes = sum(buffer.nbytes for buffer in meta_model.buffers())
         return bool(buffer_bytes > count_parameters(meta_model) + SPARE_BUFFER_BYTES)
 
-    if _build_with_limits(f"building the model of this {CONFIG_FILE}", has_large_buffers):
+    if _build_with_limits(f"building the model from this {CONFIG_FILE}", has_large_buffers):
         raise IntegrityError(
-            f"the model of this {CONFIG_FILE} has far larger masks or tables than weights; "
+            f"this {CONFIG_FILE} specifies buffers that are far larger than the weights; "
             "contact the model's provider"
         )
 
@@ -369,8 +369,8 @@ def check_fits_weights(meta_model: PreTrainedModel, weights: TensorFiles) -> Non
     num_parameters = count_parameters(meta_model)
     if num_parameters > MAX_PARAMETERS_PER_BYTE * num_bytes + SPARE_PARAMETERS:
         raise IntegrityError(
-            f"{weights.folder}: its {CONFIG_FILE} has {num_parameters} parameters, but its weights "
-            f"have only {num_bytes} bytes; the configuration belongs to another model"
+            f"{weights.folder}: {CONFIG_FILE} specifies {num_parameters} parameters, but the "
+            f"weights have only {num_bytes} bytes; the configuration belongs to another model"
         )
 
 

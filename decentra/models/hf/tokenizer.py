@@ -115,7 +115,7 @@ def check_growth(description: str, input_length: int, output_length: int) -> Non
     """Raises IntegrityError if template or tokenizer output is too long relative to its input."""
     if output_length > _max_output_length(input_length):
         raise IntegrityError(
-            f"{description} makes a text more than {MAX_GROWTH_FACTOR} times as long; "
+            f"{description} expands its input more than {MAX_GROWTH_FACTOR} times; "
             "contact the model's provider"
         )
 
@@ -204,7 +204,7 @@ def _check_template_limits(templates: list[str], special_tokens: Mapping[str, An
     )
     if exceeds_length:
         raise IntegrityError(
-            f"the chat template makes a chat more than {MAX_GROWTH_FACTOR} times as long; "
+            f"the chat template expands its input more than {MAX_GROWTH_FACTOR} times; "
             "contact the model's provider"
         )
 

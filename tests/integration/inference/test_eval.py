@@ -101,7 +101,7 @@ def test_the_figures_are_those_of_plain_peft() -> None:
 
 def test_the_command_in_the_error_for_an_unclear_table_works() -> None:
     refused = decentra("eval", "tuned", "--data", "test.csv")
-    refused.refused(2, "has the columns question, answer")
+    refused.refused(2, "found the columns question, answer")
     _, *words = shlex.split(refused.err.splitlines()[-1])
     result = decentra(*words)
     assert "difference" in result.out

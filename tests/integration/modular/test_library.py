@@ -175,11 +175,11 @@ def test_a_friends_folder_chooses_no_path_and_no_encoder(inputs: Path, tmp_path:
     for name in ("LICENSE", EMBEDDINGS_FILE, "adapter_model.safetensors"):
         (hostile / name).unlink(missing_ok=True)
         (hostile / name).symlink_to(private)
-        add(inputs, library, hostile).refused(5, "leads out of the folder")
+        add(inputs, library, hostile).refused(5, "outside the folder")
         (hostile / name).unlink()
     assert not library.exists()
 
 
 def test_an_older_library_is_refused(tmp_path: Path) -> None:
     (tmp_path / "decentra-parts.json").write_text("{}")
-    decentra("generate", tmp_path, "Why?").refused(2, "older decentra")
+    decentra("generate", tmp_path, "Why?").refused(2, "outdated format")

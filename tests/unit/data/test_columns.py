@@ -114,5 +114,5 @@ def test_a_wrong_map_shows_the_right_forms(text: str) -> None:
 )
 def test_nothing_is_suggested_where_rows_are_not_examples(contents: str, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text(contents)
-    with pytest.raises(DataError, match="expected a row for each example"):
+    with pytest.raises(DataError, match="expected one example per row"):
         read_turns(tmp_path / "a.json", None)

@@ -406,7 +406,7 @@ def test_late_rows_may_have_other_fields_than_the_first(
     report = report_of(tmp_path)
     assert "rows: 1012 read, 6 left out" in report
     assert f"2 left out: {MEDIA_REASON} ({path}, line 1004; {path}, line 1005)" in report
-    assert f"too many cells ({path}, line 1009)" in report
+    assert f"number of CSV fields ({path}, line 1009)" in report
     assert len(rows) == 1003 + 3
     assert rows[1001]["messages"] == [QUESTION, tool_call]
     assert rows[1001]["tools"] == [{"type": "function", "function": {"name": "add"}}]
@@ -522,7 +522,7 @@ def test_each_row_has_its_own_format(tmp_path: Path) -> None:
 
 def test_unknown_columns_are_refused(tmp_path: Path) -> None:
     path = write_jsonl(tmp_path / "a.jsonl", {"question": "1+1?", "answer": "2"})
-    with pytest.raises(DataError, match="has the columns question, answer; expected messages"):
+    with pytest.raises(DataError, match="found the columns question, answer; expected messages"):
         read_dicts(path)
 
 

@@ -135,7 +135,7 @@ def write_index(folder: Path, weight_map: dict[str, str]) -> None:
 def test_a_missing_or_empty_folder_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="is not a folder"):
         open_checkpoint(tmp_path / "nothing")
-    with pytest.raises(ConfigError, match="no finished model"):
+    with pytest.raises(ConfigError, match="no model weights"):
         open_checkpoint(tmp_path)
 
 

@@ -74,7 +74,7 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("family", ["gpt2", "gpt_neox", "gemma3_text", "phi3", "opt"])
-@pytest.mark.filterwarnings("ignore:.*not known. 'intermediate_size'")  # GPT-2 and OPT lack it
+@pytest.mark.filterwarnings("ignore:.*unknown keys. 'intermediate_size'")  # GPT-2 and OPT lack it
 def test_dense_families_are_read(folder: Path, family: str) -> None:
     save_random_model(folder, family, num_key_value_heads=4, pad_token_id=0)
     check_matches_transformers(folder)
