@@ -143,8 +143,8 @@ def check_has_stages(manifest: Manifest) -> None:
     """Raises ConfigError if the run does not support stages."""
     if not manifest.has_stages:
         raise ConfigError(
-            "only async runs of 'decentra init' have stages. When this run has ended, "
-            "'decentra resume' adds its budget again"
+            "stages require an async run created by 'decentra init'. When this run has ended, "
+            "'decentra resume' extends it by the same budget"
         )
 
 

@@ -207,7 +207,7 @@ def _check_passes(manifest: Manifest) -> str:
     if num_passes <= GOOD_PASSES:
         return ""
     return (
-        f"the budget reads the dataset roughly {_round_down(num_passes):,} times, so the model "
+        f"the budget amounts to roughly {_round_down(num_passes):,} epochs, so the model "
         f"may memorise it. Use more data, or {remedy}{_describe_fast_host(manifest)}"
     )
 

@@ -513,7 +513,10 @@ def _explain_frozen_weights(
             f"so each step fetches up to {step_bytes / 1e9:.1f} GB of them, which is slow"
         )
     if plan.workload.bits < preferred.workload.bits and not request.bits:
-        return f"frozen weights do not fit in {preferred.workload.bits} bits, so fewer are used"
+        return (
+            f"frozen weights do not fit in {preferred.workload.bits} bits, "
+            "so a lower precision is used"
+        )
     return ""
 
 
@@ -532,7 +535,7 @@ def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
         "and their held-out loss does not show it"
     )
     if run_bits not in (None, bits):
-        return f"warning: the run has {run_bits} bits, and this peer {bits}. {risk}"
+        return f"warning: the run uses {run_bits} bits, but this peer uses {bits}. {risk}"
     if run_bits is None and bits == 4:
         return (
             f"warning: this peer has frozen weights in 4 bits. {risk}. "

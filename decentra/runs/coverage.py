@@ -210,7 +210,7 @@ def _advise_to_train_again(state: RunState, name: str, lacking_rounds: Sequence[
             f"If {name} will take part, the organiser can discard {discarded}, and have all peers "
             f"train again:{_order('rollback', '--to', first - 1)}"
         )
-    advice = f"The host's history does not reach round {first - 1}."
+    advice = f"The host no longer stores round {first - 1}."
     if state.is_over and state.progress == 1:
         advice += f" The organiser can have all peers train their epochs again:{_order('resume')}"
     return advice
@@ -228,7 +228,7 @@ def _explain_cuts(state: RunState, participant: log.Participant) -> str:
 def advise_to_allow(name: str) -> str:
     """Returns the `decentra allow` command for this peer, with a warning about its risk."""
     return (
-        "Without clipping it could spoil the model, so the organiser should exempt only "
+        "Without clipping it could degrade the model, so the organiser should exempt only "
         f"someone trusted:{_order('allow', name)}"
     )
 

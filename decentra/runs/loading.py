@@ -87,7 +87,9 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
     devices.avoid_broken_links(plan.device)
     devices.avoid_spilling(plan.device)
     if request.strategy and plan.num_ranks == 1:
-        warnings.warn(f"--strategy {request.strategy} is ignored: one rank trains", stacklevel=2)
+        warnings.warn(
+            f"--strategy {request.strategy} is ignored: there is only one rank", stacklevel=2
+        )
     if request.bits and request.bits != plan.workload.bits:
         cause = "the checkpoint is quantized, and loads"
         if plan.num_ranks > 1 and not manifest.is_adapter:
@@ -231,7 +233,7 @@ def _load_frozen_tensors(model: PreTrainedModel, folder: Path) -> None:
             load_tensors(model, names, file.get_tensor)
         except (AttributeError, RuntimeError) as error:
             raise IntegrityError(
-                f"the run's {FROZEN_WEIGHTS_FILE} does not fit its model: {error}"
+                f"the run's {FROZEN_WEIGHTS_FILE} does not match its model: {error}"
             ) from None
     for name in parameters.keys() & names:
         parameters[name].requires_grad_(False)
@@ -377,7 +379,7 @@ def _load_fitting(source: Path | str) -> PreTrainedModel:
     dtype = DTYPES[plan.precision]
     is_packed = plan.bits < 8 * dtype.itemsize or plan.is_on_disk
     if is_packed and not size.possible_bits:
-        warnings.warn(f"to fit the memory, the model is loaded in {plan.bits} bits", stacklevel=2)
+        warnings.warn(f"to fit in memory, the model is loaded in {plan.bits} bits", stacklevel=2)
     folder = Path(tempfile.gettempdir()) if plan.is_on_disk else None
     return load_base(
         source,

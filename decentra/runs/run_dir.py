@@ -118,7 +118,7 @@ class RunDir:
         blob = Folder(self.initial_checkpoint).read(digest)
         if blob is None or digest_of(blob) != digest:
             raise IntegrityError(
-                f"{self.initial_checkpoint / digest} is missing or damaged; "
+                f"{self.initial_checkpoint / digest} is missing or corrupt; "
                 "restore it from a copy, or create the run again"
             )
         return blob
@@ -254,7 +254,7 @@ def check_initial_checkpoint(
         path = folder / digest
         if not path.is_file() or digest_of(path.read_bytes()) != digest:
             raise IntegrityError(
-                f"{description}: {path} is missing or damaged; "
+                f"{description}: {path} is missing or corrupt; "
                 "restore it from the copy you made at init"
             )
 
@@ -267,12 +267,14 @@ def new_run(root: Path) -> RunDir:
     """
     if (root / MANIFEST_FILE).exists():
         raise ConfigError(
-            f"{root} holds a run already, whose settings cannot change. Choose another directory"
+            f"{root} already contains a run, and its settings "
+            "cannot be changed. Choose another directory"
         )
     run = RunDir(root)
     if run.host.exists():  # a host replaces and deletes files there
         raise ConfigError(
-            f"{run.host} exists, and a run needs that name for its host. Choose another directory"
+            f"{run.host} already exists, but that path is reserved "
+            "for the host's state. Choose another directory"
         )
     return run
 

@@ -48,7 +48,7 @@ def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
 
     def mismatch(name: str, count: int, claim: int) -> IntegrityError:
         return IntegrityError(
-            f"run '{manifest.name}' announces {name} = {claim}, but its config.json gives {count}. "
+            f"run '{manifest.name}' declares {name} = {claim}, but its config.json gives {count}. "
             "Tell its organiser"
         )
 
@@ -65,7 +65,7 @@ def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
         )
     if announced.possible_bits != real.possible_bits:
         raise IntegrityError(
-            f"run '{manifest.name}' announces a different quantization than its config.json has. "
+            f"run '{manifest.name}' declares a quantization that does not match its config.json. "
             "Tell its organiser"
         )
     if has_experts and count_experts(meta_model) != manifest.model.num_experts:

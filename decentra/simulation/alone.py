@@ -238,7 +238,7 @@ class _Epochs(TrainerCallback):
     """Trainer callback that resumes training, validates epochs and saves periodic checkpoints."""
 
     def __init__(self, trainer: SwarmTrainer, name: str, checkpoints: _Checkpoints) -> None:
-        assert trainer.steps_per_epoch is not None, "the trainer has a local dataset"
+        assert trainer.steps_per_epoch is not None, "expected a local dataset"
         self._trainer = trainer
         self._name = name
         self._checkpoints = checkpoints

@@ -121,5 +121,5 @@ class Partition:
             return ""
         column = find_column(row, self._column)
         if column is None:
-            raise DataError(f"{origin}: has the columns {', '.join(row):.200}; --by expects one")
+            raise DataError(f"{origin}: --by expects one of the columns {', '.join(row):.200}")
         return str(row[column])

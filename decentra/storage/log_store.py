@@ -169,7 +169,7 @@ class LogStore:
 
     def _damaged(self, reason: object) -> IntegrityError:
         return IntegrityError(
-            f"log {self._path} is damaged ({reason}); "
+            f"log {self._path} is corrupt ({reason}); "
             "check the disk, and restore the file from your backup"
         )
 

@@ -115,7 +115,8 @@ class OutputFolder:
             is_at_or_below = not paths.isdisjoint([path, *path.parents])
             if is_above or is_at_or_below:
                 raise ConfigError(
-                    f"{self.root / file.name} is in the way: 'decentra {self._command}' did not "
+                    f"{self.root / file.name} would be overwritten: "
+                    f"'decentra {self._command}' did not "
                     "write it, or it was changed since. Move it away, or give another folder"
                 )
 

@@ -135,6 +135,6 @@ def read_replica_state(folder: Folder) -> ReplicaState | None:
 
 def _damaged(reason: str) -> IntegrityError:
     return IntegrityError(
-        f"the file '{STATE_FILE}' in the state directory is damaged ({reason}). "
+        f"the file '{STATE_FILE}' in the state directory is corrupt ({reason}). "
         "Use another peer's directory, or restart this peer so that it fetches the weights"
     )

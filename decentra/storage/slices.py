@@ -86,10 +86,10 @@ def read_slice(folder: Folder, blobs: BlobStore, name: str) -> StoredSlice | Non
         return None
     checksum, _, content = file.partition(b"\n")
     if checksum != digest_of(content).encode():
-        raise RejectedPayload("digest", "its checksum is wrong")
+        raise RejectedPayload("digest", "checksum mismatch")
     stored = serialization.from_bytes(StoredSlice, content, max_bytes=len(content))
     if any(blobs.read(delta.packet) is None for delta in stored.deltas):
-        raise RejectedPayload("digest", "a packet is missing or damaged")
+        raise RejectedPayload("digest", "a packet is missing or corrupt")
     return stored
 
 

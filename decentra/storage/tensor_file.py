@@ -58,11 +58,11 @@ def open_tensors(path: Path) -> safe_open:
         for start in range(0, num_bytes, READ_BYTES):
             checksum = zlib.crc32(file.read(min(READ_BYTES, num_bytes - start)), checksum)
         if file.read() != checksum.to_bytes(CHECKSUM_BYTES, "little"):
-            raise IntegrityError("it is damaged")
+            raise IntegrityError("checksum mismatch")
     try:
         return safe_open(path, framework="pt")
     except SafetensorError as error:
-        raise IntegrityError(f"it is damaged: {error}") from None
+        raise IntegrityError(f"invalid safetensors file: {error}") from None
 
 
 def _encode_header(shapes: Mapping[str, Sequence[int]], metadata: Mapping[str, str]) -> bytes:

@@ -124,7 +124,7 @@ def train_with_progress(trainer: SwarmTrainer, describe: Callable[[], Iterable[s
 
 
 def _describe_swarm(swarm: TrainerSwarm | None) -> Iterator[str]:
-    assert swarm is not None, "the trainer joins the run before its first step"
+    assert swarm is not None, "the trainer must join the run before its first step"
     metrics = swarm.metrics()
     if "swarm/rounds" in metrics:
         counts = f"rounds {metrics['swarm/rounds']:.0f}, peers {metrics['swarm/peers']:.0f}"

@@ -91,7 +91,7 @@ def test_a_larger_model_than_announced_is_not_downloaded(oversized: str, hub: Fa
         change_config(hub, vocab_size=10**9)
     else:
         hub.claimed_bytes["model.safetensors"] = 10**12
-    with pytest.raises(IntegrityError, match=r"declared size|announces"):
+    with pytest.raises(IntegrityError, match=r"declared size|declares"):
         run.model(32)
     downloads = [request for request in hub.requests if request.startswith("GET")]
     assert not [request for request in downloads if "safetensors" in request]
@@ -108,7 +108,7 @@ def test_a_larger_model_than_announced_is_not_merged(hub: FakeHub, tmp_path: Pat
     change_config(hub, vocab_size=10**9)
     fetch_base = partial(fetch_model, Invite(manifest.run_id(), bytes(32)), with_weights=True)
     trained = TrainedModel(manifest, {}, {})
-    with pytest.raises(IntegrityError, match="announces dense_parameters"):
+    with pytest.raises(IntegrityError, match="declares dense_parameters"):
         asyncio.run(export_merged(tmp_path / "merged", trained, fetch_base))
     assert not [request for request in hub.requests if "safetensors" in request]
 

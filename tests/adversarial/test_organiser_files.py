@@ -196,8 +196,8 @@ def test_a_hostile_manifest_is_refused(fields: dict[str, Any]) -> None:
     ("changes", "message"),
     [
         ({"num_hidden_layers": 10**9}, "layers at most"),
-        ({"num_hidden_layers": 3}, "announces dense_parameters"),
-        ({"vocab_size": 10**10}, "announces dense_parameters"),
+        ({"num_hidden_layers": 3}, "declares dense_parameters"),
+        ({"vocab_size": 10**10}, "declares dense_parameters"),
     ],
 )
 def test_a_model_of_another_size_than_announced_is_refused(

@@ -52,7 +52,7 @@ def test_a_file_of_the_user_in_the_way_stops_the_pull(name: str, tmp_path: Path)
     pull(tmp_path, {"README.md": "1", "model.safetensors": "1"})
     write(tmp_path, {name: "mine"})
     before = contents(tmp_path)
-    with pytest.raises(ConfigError, match="is in the way"):
+    with pytest.raises(ConfigError, match="would be overwritten"):
         pull(tmp_path, dict.fromkeys(["README.md", "LICENSE", "base/a", "config.json"], "2"))
     assert contents(tmp_path) == before
 
@@ -61,7 +61,7 @@ def test_a_name_that_differs_only_in_case_is_in_the_way(tmp_path: Path) -> None:
     """On macOS both names mean the same file."""
     pull(tmp_path, {"config.json": "1"})
     write(tmp_path, {"notice.txt": "mine"})
-    with pytest.raises(ConfigError, match="is in the way"):
+    with pytest.raises(ConfigError, match="would be overwritten"):
         pull(tmp_path, {"NOTICE.txt": "theirs"})
 
 
@@ -74,7 +74,7 @@ def test_links_and_forged_lists_do_not_lead_out_of_the_folder(tmp_path: Path) ->
     names = ["../outside/diary.txt", "base/diary.txt", str(diary)]
     files = [[name, diary.stat().st_size, diary.stat().st_mtime_ns] for name in names]
     (target / LIST_FILE).write_text(json.dumps({"command": "pull", "files": files}))
-    with pytest.raises(ConfigError, match="is in the way"):
+    with pytest.raises(ConfigError, match="would be overwritten"):
         pull(target, {"base/diary.txt": "theirs"})
     pull(target, {"config.json": "1"})
     assert diary.read_text() == "mine"
@@ -103,7 +103,7 @@ def test_a_second_demo_keeps_what_the_user_added(tmp_path: Path) -> None:
     with OutputFolder(tmp_path, "demo").writing(["model"]):
         assert contents(tmp_path) == {"notes.txt": "written meanwhile"}
     write(tmp_path, {"model/mine.safetensors": "mine"})
-    decentra("demo", "--dir", str(tmp_path)).refused(2, "mine.safetensors is in the way")
+    decentra("demo", "--dir", str(tmp_path)).refused(2, "mine.safetensors would be overwritten")
 
 
 def test_commands_leave_a_folder_of_the_user_alone(tmp_path: Path) -> None:

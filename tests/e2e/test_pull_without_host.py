@@ -137,6 +137,6 @@ def test_without_a_host_a_peer_saves_its_own_weights_but_not_over_changed_files(
     assert weights_in(saved["dir"]) == weights_in(finished.pulled["dir"])
 
     (Path(saved["dir"]) / "model.safetensors").write_bytes(b"mine")
-    with pytest.raises(ConfigError, match="is in the way"):
+    with pytest.raises(ConfigError, match="would be overwritten"):
         asyncio.run(save_final_model(run.invite(), run.manifest(), state_dir))
     assert weights_in(saved["dir"]) == b"mine"

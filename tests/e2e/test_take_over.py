@@ -68,7 +68,9 @@ def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path, mod
             poll_s=STATUS_POLL_S,
         )
         cluster.wait_for_deltas(new_invite, *NAMES)
-        assert cluster.status(old_invite)["waits_for"] != "rounds wait for the host"
+        assert (
+            cluster.status(old_invite)["waits_for"] != "rounds are paused while the host is offline"
+        )
 
         # Nobody calls the old host any more, so it has to learn the news from its contacts.
         assert old_host.start().exit_code() != 0

@@ -149,7 +149,7 @@ def test_a_state_file_of_another_format_is_refused(tmp_path: Path) -> None:
 def test_a_damaged_state_file_is_named(tmp_path: Path, content: bytes) -> None:
     folder = shutil.copytree(STORED / "peer", tmp_path / "peer")
     (folder / "state").write_bytes(content)
-    decentra("pull", folder, tmp_path / "model").refused(ExitCode.INTEGRITY, "is damaged")
+    decentra("pull", folder, tmp_path / "model").refused(ExitCode.INTEGRITY, "is corrupt")
 
 
 def test_the_stored_run_and_its_peer_can_be_resumed(tmp_path: Path) -> None:

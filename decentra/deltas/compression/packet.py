@@ -187,7 +187,7 @@ def _parse_header(packet: memoryview, fragment: Fragment) -> tuple[str, list[int
     codec = codec_by_code(code)
     if _HEADER.size + sum(lengths) != packet.nbytes:
         raise RejectedPayload(
-            "size", f"sections of {lengths} bytes do not fill a packet of {packet.nbytes}"
+            "size", f"section lengths {lengths} do not match the packet size {packet.nbytes}"
         )
     return codec.name, lengths
 

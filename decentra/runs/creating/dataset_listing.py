@@ -118,7 +118,9 @@ def list_dataset(
         ConfigError: If the dataset does not exist, or peers could not train on it.
     """
     if needs_text and columns is not None and columns.text is None:
-        raise ConfigError("--columns: a run from scratch reads documents; expected text=COLUMN")
+        raise ConfigError(
+            "--columns: training from scratch requires plain text; expected text=COLUMN"
+        )
     has_hub_name = len(names) == 1 and _HUB_NAME.fullmatch(names[0])
     if has_hub_name and not Path(names[0]).exists():
         listing = _list_hub(names[0], config, split)
@@ -235,8 +237,9 @@ def _read_footers(
     for footer in footers:
         if footer.columns != footers[0].columns:
             raise DataError(
-                f"--dataset: {footers[0].name} has {', '.join(footers[0].columns)}, "
-                f"but {footer.name} has {', '.join(footer.columns)}; choose files of one kind"
+                f"--dataset: {footers[0].name} has columns {', '.join(footers[0].columns)}, "
+                f"but {footer.name} has {', '.join(footer.columns)}; "
+                "all files must have the same columns"
             )
     return footers
 

@@ -51,6 +51,6 @@ def prepare_later_dataset(listed: DatasetSpec) -> DatasetSpec:
             if any(row.skip_reason is None for row in rows):
                 return dataset
     raise DataError(
-        f"--dataset: no row of a sample can be trained on ({rows[0].origin}: "
+        f"--dataset: none of the sampled rows can be trained on ({rows[0].origin}: "
         f"{rows[0].skip_reason}). The run continues unchanged"
     )

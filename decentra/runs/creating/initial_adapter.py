@@ -227,7 +227,7 @@ def open_adapter(model: str) -> InitialAdapter | None:
     depends_on_prompt = config.is_prompt_learning or invocation_tokens
     if depends_on_prompt or config.task_type not in (None, "CAUSAL_LM"):
         raise ConfigError(
-            f"the adapter {model} is not a change to the weights of a causal language model, so "
+            f"the adapter {model} does not modify the weights of a causal language model, so "
             f"it can be neither continued nor merged. Train a new adapter with --model {base}"
         )
     return InitialAdapter(model, folder, config, base, base_folder)

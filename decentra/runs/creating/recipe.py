@@ -315,7 +315,7 @@ def _complete_sharing(
     """Returns `sharing` with defaults filled in. `placement` is None if no experts are split."""
     reason = why_experts_stay_fused(pretrained.build_meta_model(initial.config))
     if reason is None and trained is not None and not trained.adapts_experts:
-        reason = f"the adapter {trained.name} is on other layers"
+        reason = f"the adapter {trained.name} does not target the experts"
         if sharing.num_experts or sharing.placement:
             raise trained.refusal("it does not adapt the experts, so peers cannot split them")
     if reason is None:
@@ -325,7 +325,7 @@ def _complete_sharing(
         needs_dense = placement == "movable" or not is_pretrained
         if needs_dense and sharing.trains_dense is False:
             raise ConfigError(
-                "--no-shared is for owned experts of a pretrained model: leave it out"
+                "--no-shared requires owned experts and a pretrained model; remove it"
             )
         is_usual = prefers_dense or is_pretraining
         is_wanted = is_usual if sharing.trains_dense is None else sharing.trains_dense

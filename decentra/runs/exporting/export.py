@@ -247,7 +247,7 @@ def _check_options(manifest: Manifest, options: _PullOptions) -> None:
         if manifest.is_adapter:
             reason = "the run does not have the base model"
         raise ConfigError(
-            f"--merge joins an adapter with its base model, and {reason}; leave it out"
+            f"--merge merges an adapter into its base model, and {reason}; leave it out"
         )
     if options.without and not manifest.placement.has_fixed_shares:
         raise ConfigError(
@@ -263,7 +263,7 @@ async def _wait_for_last_rounds(reader: RunReader) -> None:
         if not status.swarm.is_stopping or status.swarm.is_over:
             return
         if status.view_of is not None:
-            reason = "the run ends only when its host is back; pull again then for its result"
+            reason = "the run cannot end while the host is offline; pull again when it is back"
             reader.events.emit("waiting", reason=reason)
             return
         reason = f"{status.diagnostics.reason}. With --round NUMBER, pull does not wait"

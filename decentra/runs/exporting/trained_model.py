@@ -227,7 +227,7 @@ def _write_checkpoint(folder: Path, trained: TrainedModel) -> None:
         run_name = run_names.get(name, name)
         if run_name not in tensors or tensors[run_name].shape != shapes[name]:
             raise IntegrityError(
-                f"the run lacks its model's {name} of shape {shapes[name]}; tell its organiser"
+                f"the run is missing tensor {name} of shape {shapes[name]}; tell its organiser"
             )
         tensor = tensors[run_name]
         return tensor.to(base_format.dtype) if run_name in trained.state else tensor

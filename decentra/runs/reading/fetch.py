@@ -81,7 +81,9 @@ async def cache_frozen_tensors(access: RunAccess, events: LogEvents) -> Path:
     """
     manifest = access.manifest
     if FROZEN_WEIGHTS_FILE not in manifest.files:
-        raise IntegrityError(f"run '{manifest.name}' lacks its frozen tensors; tell its organiser")
+        raise IntegrityError(
+            f"run '{manifest.name}' is missing its frozen tensors; tell its organiser"
+        )
     downloader = host_downloader(access.client)
     reader = HostReader(manifest, events, access.trust, access.client, downloader, remember=None)
     folder = model_folder(manifest.run_id())
@@ -121,7 +123,7 @@ async def fetch_for_trainer(
     try:
         send_to_trainer(socket_fd, FilesFetched(plans))
     except ConnectionError:
-        raise TrainingError("the trainer ended before it had the run's files") from None
+        raise TrainingError("the trainer exited before the run's files were downloaded") from None
     return admission_wait_s or 0.0
 
 

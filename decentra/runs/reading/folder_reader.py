@@ -106,7 +106,7 @@ class FolderReader(RunReader):
             return blob
         if request.fragment:
             return self._recompute(request.fragment, request.digest)
-        raise Unreachable(f"the file {request.digest[:12]} in {stored.root} is missing or damaged")
+        raise Unreachable(f"the file {request.digest[:12]} in {stored.root} is missing or corrupt")
 
     async def evaluations(self) -> Sequence[PeerEvaluation] | None:
         if self.stored.history is None:
@@ -126,7 +126,7 @@ class FolderReader(RunReader):
         if store is None or store.digest != digest:
             raise IntegrityError(
                 f"the weights of {fragment} in {stored.root} do not match the log: a file is "
-                "missing or damaged. Restore the folder from a backup, or pull from another peer's"
+                "missing or corrupt. Restore the folder from a backup, or pull from another peer's"
             )
         return bytes(as_bytes(store.values_N))
 
@@ -237,7 +237,7 @@ def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> RoundHis
                 signed_log.keep_earlier(entries_before(store, first))
     except IntegrityError:
         raise IntegrityError(
-            f"log {path} is damaged, or is being written; "
+            f"log {path} is corrupt, or is being written; "
             "try again, or restore the file from your backup"
         ) from None
     return history

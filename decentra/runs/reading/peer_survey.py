@@ -193,7 +193,7 @@ def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
         name = names.clean(answer.report.me.name) if member is None else member.name
         peers[peer] = replace(answer.report.me, peer=peer, name=name, is_live=True)
     swarm = SwarmView(peers=tuple(peers.values()), host=newest.state.host)
-    diagnostics = Diagnostics("rounds wait for the host")
+    diagnostics = Diagnostics("rounds are paused while the host is offline")
     status = RunStatus(newest.state, swarm, diagnostics, view_of=peers[sources[0]].name)
     return SurveyResult(status, newest.tail, sources)
 

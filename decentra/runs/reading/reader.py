@@ -233,7 +233,7 @@ class HostReader(RunReader):
                         log.NumberedEntry(position.number, verified.entry, position.digest)
                     )
             if signed_log.position.number <= number:
-                raise IntegrityError(f"the host's log is broken after entry {number}")
+                raise IntegrityError(f"the host returned no log entries after entry {number}")
             number = signed_log.position.number
         return History(signed_log.state, entries, await self.client.evaluations())
 

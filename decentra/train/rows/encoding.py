@@ -110,7 +110,7 @@ class RowEncoder:
                 tokens = tokens[kept]
                 labels = labels[kept]
             if self.vocab_size is not None and max(tokens, default=0) >= self.vocab_size:
-                return EncodedRow(skip_reason="a token for which the model has no embedding")
+                return EncodedRow(skip_reason="a token ID outside the model's vocabulary")
             # The first token is never predicted, so its label does not contribute to the loss.
             if any(label != IGNORED_LABEL for label in labels[1:]):
                 encoded.sequences.append({"input_ids": tokens, "labels": labels})
@@ -119,7 +119,7 @@ class RowEncoder:
             return encoded
         if encoded.cut_reason:
             return EncodedRow(skip_reason=f"no answer within {self.describe_limit()}")
-        return EncodedRow(skip_reason="no tokens to learn")
+        return EncodedRow(skip_reason="no tokens to train on")
 
     def encode_beginning(self, text: str, *, is_chat: bool) -> list[int]:
         """Returns the leading token IDs of a row that starts with this text or rendered chat.
@@ -142,7 +142,7 @@ class RowEncoder:
         if "messages" in row.values or isinstance(row.values.get("prompt"), list):
             texts, notes = self._render_chat(row.values)
             return [self._tokenize(text) for text in texts], notes
-        notes = [] if self.stop_tokens else ["no EOS token ends it, since the model has none"]
+        notes = [] if self.stop_tokens else ["no EOS token is appended, since the model has none"]
         return [self._encode_document(row)], notes
 
     def _render_chat(self, row: dict[str, Any]) -> tuple[list[TrainingText], list[str]]:

@@ -126,7 +126,8 @@ def prepare_rows(
     train = _pack_by_key(train, encoder, folder).remove_columns("is_joined")
     if held_out is not None:
         notice = (
-            f"{len(held_out)} rows are held out to validate the model, so it will not learn them. "
+            f"{len(held_out)} rows are held out to validate the model, "
+            "so it is not trained on them. "
             "Use --eval-data to choose other rows instead, or none"
         )
         held_out = _pack_by_key(held_out, encoder, folder).remove_columns(BOOKKEEPING_COLUMNS)
@@ -145,7 +146,7 @@ def check_most_rows_fit(report: RowReport, encoder: RowEncoder) -> None:
             f"{num_too_long} of {num_rows} rows are longer than the default of "
             f"{encoder.max_length} tokens, so the model would not learn how their answers end. "
             "Give --sft max_length=N with a length that fits them, which takes more memory, or "
-            f"--sft max_length={encoder.max_length} to cut them"
+            f"--sft max_length={encoder.max_length} to truncate them"
         )
 
 

@@ -65,7 +65,7 @@ def render_prompt(encoder: RowEncoder, prompt_format: PromptFormat, chat: Chat) 
     try:
         return renderer.render_prompt(chat, may_reason=prompt_format.has_reasoning)
     except UnusableRow as error:
-        raise ConfigError(f"the model cannot read this prompt: {error}") from None
+        raise ConfigError(f"cannot format this prompt: {error}") from None
 
 
 def encode_prompt(

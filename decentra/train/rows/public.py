@@ -270,5 +270,5 @@ def _report_rows(
             activity.print_line(str(report))
             next_report_at *= 10
         if num_unusable >= 2 * num_rows:  # This many consecutive rows always span a full epoch.
-            raise DataError(f"the run's dataset has nothing to learn from; {report}")
+            raise DataError(f"the run's dataset has no usable rows; {report}")
         yield row

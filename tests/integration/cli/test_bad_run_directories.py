@@ -69,7 +69,7 @@ def test_init_never_overwrites_a_run(offline: RunDir) -> None:
     manifest = (offline.root / "manifest.json").read_bytes()
     key = offline.run_key_file.read_bytes()
     result = decentra("init", offline.root, "--json")
-    result.refused(USAGE, "holds a run already")
+    result.refused(USAGE, "already contains a run")
     assert result.json["ok"] is False
     assert (offline.root / "manifest.json").read_bytes() == manifest
     assert offline.run_key_file.read_bytes() == key
@@ -105,7 +105,7 @@ def test_damaged_initial_weights_stop_the_host(offline: RunDir, tmp_path: Path) 
     run = copy_run(offline, tmp_path)
     weights = next(run.initial_checkpoint.iterdir())
     weights.write_bytes(weights.read_bytes()[:-1])
-    host(run).refused(INTEGRITY, weights.name, "missing or damaged")
+    host(run).refused(INTEGRITY, weights.name, "missing or corrupt")
 
 
 def test_a_damaged_manifest_is_named(offline: RunDir, tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def test_a_damaged_log_or_service_key_is_named(hosted: HostedRun, tmp_path: Path
         path.unlink()
     log_file = run.host / "log.db"
     log_file.write_bytes(b"no database at all, for long enough to be noticed" * 100)
-    host(run).refused(INTEGRITY, "log.db is damaged", "restore")
+    host(run).refused(INTEGRITY, "log.db is corrupt", "restore")
 
     log_file.unlink()
     (run.host / "service.key").write_bytes(b"short")

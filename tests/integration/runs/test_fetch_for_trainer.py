@@ -26,7 +26,7 @@ def test_the_fetch_ends_with_the_trainer_although_the_host_does_not_answer() -> 
         async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as host:
             _, port = host.sockets[0].getsockname()
             invite = Invite(RunId("5e" * 32), bytes(32), services=(f"127.0.0.1:{port}",))
-            with sidecar_end, pytest.raises(DecentraError, match="the trainer ended"):
+            with sidecar_end, pytest.raises(DecentraError, match="the trainer exited"):
                 async with asyncio.timeout(60):
                     await fetch_for_trainer(
                         invite, PeerConfig(), sidecar_end.fileno(), retry_for_s=3600

@@ -26,7 +26,7 @@ def test_peers_follow_the_run_and_one_that_differs_is_warned(tmp_path: Path) -> 
     assert bits_and_warnings(named, None) == (4, "")
     bits, warning = bits_and_warnings(named, 16)
     assert bits == 16
-    assert "the run has 4 bits, and this peer 16" in warning
+    assert "the run uses 4 bits, but this peer uses 16" in warning
 
     decentra("init", tmp_path / "free", "--model", model)
     free = RunDir(tmp_path / "free").manifest()

@@ -60,7 +60,7 @@ def decode_support(data: bytes | memoryview, kept_M: Ints) -> Ints:
     origins_M = np.concatenate(([0], running_K[ends_M[:-1] - 1] + 1))
     positions_K: Ints = running_K - np.repeat(origins_M, kept_M)
     if (positions_K[ends_M - 1] >= CHUNK_ELEMENTS).any():
-        raise RejectedPayload("malformed", "a kept position lies beyond the end of its chunk")
+        raise RejectedPayload("malformed", "a top-k index is out of range for its chunk")
     return positions_K
 
 
@@ -76,14 +76,14 @@ def _decode_gaps(data: bytes | memoryview, kept_M: Ints) -> Ints:
     try:
         inflated = decompressor.decompress(data, _max_gap_bytes(kept_M) + 1)
     except zlib.error as error:
-        raise RejectedPayload("malformed", f"the kept positions do not decode: {error}") from None
+        raise RejectedPayload("malformed", f"cannot decode the top-k indices: {error}") from None
 
     gap_bytes = np.frombuffer(inflated, np.uint8)
     last_byte_K = np.flatnonzero(gap_bytes != _ESCAPE)
     num_kept = int(kept_M.sum())
     if len(last_byte_K) != num_kept or last_byte_K[-1] + 1 != len(gap_bytes):
         raise RejectedPayload(
-            "malformed", f"expected {num_kept} kept positions, got {len(last_byte_K)}"
+            "malformed", f"expected {num_kept} top-k indices, got {len(last_byte_K)}"
         )
     num_escapes_K = np.diff(last_byte_K, prepend=-1) - 1
     gaps_K: Ints = num_escapes_K * _ESCAPE + gap_bytes[last_byte_K]

@@ -136,7 +136,7 @@ class TopK:
         positions_K = decode_support(memoryview(data)[support_at:], chunks.kept_M)
         has_short_chunk = chunks.lengths_M.min() < CHUNK_ELEMENTS
         if has_short_chunk and (positions_K >= chunks.for_each_kept(chunks.lengths_M)).any():
-            raise RejectedPayload("malformed", "a kept position lies beyond the end of its tensor")
+            raise RejectedPayload("malformed", "a top-k index is out of range for its tensor")
 
         signs = np.frombuffer(data, np.uint8, count=support_at - signs_at, offset=signs_at)
         is_negative_K = np.unpackbits(signs, count=chunks.num_kept).view(bool)

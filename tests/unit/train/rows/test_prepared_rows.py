@@ -261,7 +261,7 @@ def test_a_token_without_an_embedding_never_reaches_the_device(run: Run, tmp_pat
     wider_run.tokenizer().add_tokens(extra_tokens)
     prepared = prepare(wider_run, tmp_path, [{"text": "Bees."}, {"text": extra_tokens[-1]}])
     assert len(prepared.train) == 1
-    assert "the model has no embedding" in str(prepared.report)
+    assert "outside the model's vocabulary" in str(prepared.report)
 
 
 def test_no_file_holds_the_prepared_rows(run: Run, tmp_path: Path) -> None:
