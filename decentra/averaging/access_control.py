@@ -161,7 +161,7 @@ class AccessControl:
 
         token = metadata.get(rpc.TOKEN_KEY, b"")
         if not token:
-            raise Refused("this run is by invitation: an admission or an invite token is required")
+            raise Refused("this run is invite-only: a credential or an invite token is required")
         self._trust.check_token(token, self._wall())
         return None
 

@@ -93,7 +93,7 @@ class GrpcSession:
                 await self._write(dump(pb.Frame(hello=signed_hello)))
         except TimeoutError:
             raise Unreachable(
-                f"the averaging service at {self._address} did not accept the hello in time"
+                f"the averaging service at {self._address} timed out during the handshake"
             ) from None
 
         # The response is either a refusal or the first frame that `messages` will yield.
@@ -101,7 +101,7 @@ class GrpcSession:
         await asyncio.wait([first_read], timeout=timing.IDLE_S)
         if not first_read.done():
             raise Unreachable(
-                f"the averaging service at {self._address} received the hello but did not answer"
+                f"the averaging service at {self._address} did not reply to the handshake"
             )
         error = first_read.exception()
         if error is not None:
@@ -350,7 +350,7 @@ class AveragingClient:
         signed_log.extend(_entries_in(messages))
         views = [message for message in messages if isinstance(message, SwarmView)]
         if not views or not signed_log.tail or not isinstance(messages[-1], Diagnostics):
-            detail = "expected the log and the peers of the run"
+            detail = "the status reply lacks the log, the peer list or the diagnostics"
             raise RejectedPayload("malformed", detail, peer="the averaging service")
         return RunStatus(signed_log.state, merge_views(views), messages[-1])
 

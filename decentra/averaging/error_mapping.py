@@ -101,7 +101,7 @@ def error_of(code: Any, details: str | None, metadata: Any, address: str) -> Dec
 
     if error_class is RejectedPayload:
         reason = fields.get(REASON_KEY, "malformed")
-        return RejectedPayload(reason, detail, peer=f"this machine, judged by {address}")
+        return RejectedPayload(reason, detail, peer=f"this machine, as reported by {address}")
     if isinstance(error_class, type) and issubclass(error_class, DecentraError):
         error = error_class.__new__(error_class)  # Bypasses constructors that take extra arguments.
         error.args = (f"the averaging service at {address}: {detail}",)

@@ -83,7 +83,7 @@ class OrderHandler:
 
     async def _stop(self, argument: str) -> str:
         if self.state.is_over:
-            return "the run is over already"
+            return "the run has already ended"
         reason = without_invites(argument)
         was_stopping = self.state.is_stopping
         await self.submit(log.Stopping(reason))
@@ -93,13 +93,13 @@ class OrderHandler:
                 "pull' finds no weights, 'decentra resume' lets the host look for them again"
             )
         if was_stopping:
-            return "the run was ending already, and no longer waits for its peers"
+            return "the run was already ending, and no longer waits for its peers"
         return f"the run ends: {reason}{_advise_on_cooldown(self.state)}"
 
     async def _resume(self) -> str:
         state = self.state
         if not state.is_stopping:
-            return "the run has not ended, so peers can join it as it is"
+            return "the run has not ended, so there is nothing to resume"
         self._check_not_ending()
         if state.manifest.has_stages and state.progress == 1:
             raise Refused(
@@ -225,7 +225,7 @@ class OrderHandler:
 
     async def _revoke_peer(self, peer: PeerId) -> str:
         if peer == self.state.host:
-            raise Refused("a run needs its host; 'decentra host --take-over' replaces it")
+            raise Refused("cannot revoke the host; use 'decentra host --take-over' to replace it")
         member = self.state.members.get(peer)
         await self.submit(log.Revocation(peer, REVOCATION_REASON))
         if member is None:
@@ -248,7 +248,7 @@ class OrderHandler:
 
     async def _close_invite(self, invite: str) -> str:
         await self.submit(log.InviteClosed(_invite_id(invite)))
-        answer = f"the invite {invite} admits no more peers"
+        answer = f"the invite {invite} is closed to new peers"
         names = self._names_with(invite)
         return f"{answer}; peers that joined with it stay: {names}" if names else answer
 
@@ -269,7 +269,7 @@ class OrderHandler:
         if peer is None:
             raise Refused(
                 f"no peer has the {subject.kind} {subject.value[:80]!r}; 'decentra status' shows "
-                "their names. For the end of an id write id:END"
+                "their names. To match the end of an id, use id:END"
             )
         return peer
 
@@ -284,7 +284,7 @@ class OrderHandler:
         if self.state.is_over:
             is_spent = self.state.manifest.has_stages and self.state.progress == 1
             command = "stage --extend" if is_spent else "resume"
-            raise Refused(f"the run is over already; 'decentra {command}' continues it")
+            raise Refused(f"the run has already ended; use 'decentra {command}' to continue it")
 
 
 def encode_stage_order(staged: log.Staged) -> str:

@@ -120,7 +120,7 @@ class ServiceIdentity:
         names_tls_key = certificate.tls_fingerprint == self.tls.fingerprint
         if not (names_service_key and names_tls_key):
             raise ConfigError(
-                "the service's certificate is for other keys; "
+                "the service's certificate does not match its keys; "
                 "start the host on the machine that has run.key, which creates a new certificate"
             )
 
@@ -471,7 +471,7 @@ class AveragingServer:
         if hello.peer != admission.peer or hello.role != admission.role:
             raise Refused(
                 f"{admission.peer} was admitted as {admission.role.noun}, "
-                f"but its hello identifies {hello.peer[:64]} as {hello.role.noun}"
+                f"but its handshake identifies {hello.peer[:64]} as {hello.role.noun}"
             )
         self._access.admit(call, admission.party)
         return hello

@@ -443,7 +443,7 @@ class Service:
         # log entry.
         if is_newcomer or admit(self.coordinator.membership, applicant, _now()) is not None:
             if 2 * self.signed_log.snapshot_bytes > log.MAX_ENTRY_BYTES:
-                raise Refused(f"the run is full: its log has no room beyond {len(members)} members")
+                raise Refused(f"the run is full: its log is limited to {len(members)} members")
             job = _Job(partial(self.coordinator.admit, applicant))
             if address and not applicant.rights.invite:
                 job = _Job(partial(self._admit_uninvited, applicant, address))
@@ -531,7 +531,7 @@ class Service:
         logged.
         """
         if self._log_allowance.must_wait(peer, now):
-            raise HostBusy("this peer has changed its rows or its experts too often; try again")
+            raise HostBusy("this peer changed its dataset size or experts too often; try again")
 
     async def deliver(
         self, mailbox: Mailbox, messages: Sequence[PeerMessage], charge: Charge = _no_charge

@@ -90,7 +90,7 @@ def load_or_create_tls(folder: Folder) -> ServerTls:
         fingerprint_of(certificate_pem)
     except (ValueError, TypeError):
         raise ConfigError(
-            f"{folder.root / TLS_FILE} is damaged; restore it from your backup, "
+            f"{folder.root / TLS_FILE} is corrupt; restore it from your backup, "
             "or delete it on the machine that has run.key"
         ) from None
     return ServerTls(key_pem, certificate_pem)

@@ -61,7 +61,7 @@ async def receive_message(
     async with asyncio.timeout(timeout_s):
         num_bytes = int.from_bytes(await stream.reader.readexactly(LENGTH_BYTES), "big")
     if num_bytes > max_bytes:
-        raise RejectedPayload("size", f"a message has at most {max_bytes} bytes, got {num_bytes}")
+        raise RejectedPayload("size", f"expected at most {max_bytes} bytes, got {num_bytes}")
     return serialization.unpack(await receive_bytes(stream, num_bytes), expected)
 
 

@@ -129,4 +129,4 @@ async def _dht_call() -> AsyncIterator[None]:
         async with asyncio.timeout(timing.CALL_S):
             yield
     except Exception as error:  # hivemind re-raises any exception from the remote handler.
-        raise Unreachable(f"the DHT gave no answer ({error!r:.200})") from None
+        raise Unreachable(f"the DHT request failed ({error!r:.200})") from None

@@ -113,7 +113,7 @@ class SharedMemory:
                 self._vectors[fragment][: len(values_N)].copy_(values_N)
                 self._pending[fragment] = transfer
             else:
-                assert self._pending[fragment] != "load-packed", "only exact weights are shifted"
+                assert self._pending[fragment] != "load-packed", "cannot shift packed weights"
                 self._vectors[fragment].add_(values_N)
 
     def _defer(self, transfer: Transfer, fragment: FragmentId, values_N: Tensor) -> None:

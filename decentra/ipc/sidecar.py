@@ -45,8 +45,8 @@ ABORT_TIMEOUT_S = 5.0  # How long a sidecar may take to exit after its trainer h
 EXIT_POLL_S = 0.02
 RECEIVE_BYTES = 1 << 16
 KILLED_NOTICE = (
-    "decentra: memory ran out, and the system seems to have killed this peer. Close other "
-    "programs, or join again with --bits 4 or with shorter rows (--sft max_length=N)"
+    "decentra: this peer was probably killed because the system ran out of memory. Close other "
+    "programs, or join again with --bits 4 or with shorter sequences (--sft max_length=N)"
 )
 
 SidecarMain = Callable[[Sequence[int]], object]

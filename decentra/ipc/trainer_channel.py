@@ -98,7 +98,7 @@ class TrainerChannel:
     ) -> asyncio.Future[RequestServed]:
         answer: asyncio.Future[RequestServed] = asyncio.get_running_loop().create_future()
         if self.is_gone:
-            answer.set_exception(TrainingError("the training loop is gone"))
+            answer.set_exception(TrainingError("the training loop has exited"))
             return answer
         self._num_requests += 1
         self._answers[request.number] = answer
@@ -113,7 +113,7 @@ class TrainerChannel:
     async def _receive_all(
         self, reader: asyncio.StreamReader, on_message: Callable[[TrainerMessage], None]
     ) -> None:
-        reason = "its training loop left"
+        reason = "its training loop exited"
         try:
             async for line in reader:
                 message = decode_trainer_message(line)
@@ -133,7 +133,7 @@ class TrainerChannel:
         """Detects a killed trainer even if its forked data workers still hold the socket open."""
         while os.getppid() == parent_pid:  # noqa: ASYNC110
             await asyncio.sleep(PARENT_POLL_S)
-        self._mark_gone("the process with its training loop is gone")
+        self._mark_gone("its training process exited")
 
     def _mark_gone(self, reason: str) -> None:
         if self.is_gone:

@@ -213,7 +213,7 @@ class TrainerProxy:
         )
         line = await reader.readline()
         if not line:
-            raise TrainingError("the training loop ended before it described its model")
+            raise TrainingError("the training loop ended before it sent its model description")
         hello = messages.decode_trainer_message(line)
         assert isinstance(hello, messages.TrainerHello)
         return cls(reader, writer, memory_fd=memory_fd, hello=hello, on_gone=on_gone)

@@ -215,7 +215,7 @@ class Agent:
             party = check(peer, credentials)
             has_tried = self.session.has_failed or self.view.is_host
             if not self.view.peers and not (has_tried and self.view.state.number):
-                raise Unreachable("this peer has just started and does not know yet who is revoked")
+                raise Unreachable("this peer has just started and has no revocation list yet")
             return party
 
         await self._stream_server.serve(check_once_informed, caller, stream)
@@ -243,7 +243,7 @@ class Agent:
 
     async def rejoin(self) -> str:
         """Rejoins a finished run that has been resumed. Like `run`, but only for storage peers."""
-        assert self.sender is None, "a trainer's loop has ended with the run"
+        assert self.sender is None, "a trainer must have exited when the run ended"
         self.leave_reason = ""
         self._is_leaving.clear()
         self.view.swarm = replace(self.view.swarm, is_stopping=False, is_over=False)
@@ -389,7 +389,7 @@ class Agent:
         self._follow(self.view.signed_log.verify(entries))
         number, _ = log.link_of(log.without_signature(entries[-1]))
         if number > self.view.state.number:
-            raise IntegrityError(f"entry {number} of the service does not continue this peer's log")
+            raise IntegrityError(f"the service's log diverges from this peer's at entry {number}")
 
     def _follow_neighbour(self, continuation: Continuation) -> None:
         view = self.view

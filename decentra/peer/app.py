@@ -312,7 +312,7 @@ async def _save_share_size(agent: Agent, root: Path) -> None:
             try:
                 await agent.ports.compute(save_share_size, root, num_experts)
             except OSError as error:
-                report_failure(agent.ports.events, "saving the number of its experts", error)
+                report_failure(agent.ports.events, "saving the expert count", error)
         await changed.wait()
 
 

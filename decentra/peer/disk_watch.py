@@ -69,7 +69,7 @@ class DiskWatch:
             has_room = await self._ports.compute(_has_room, self._ports.disk)
             if has_room and loop_time() >= self._failed_at_s + QUIET_S:
                 self.is_full = False
-                reason = f"the disk of {self._ports.disk.root} has room again; this peer continues"
+                reason = f"the disk of {self._ports.disk.root} has free space again; resuming"
                 self._ports.events.emit("disk-state", reason=reason)
 
 

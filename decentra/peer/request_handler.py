@@ -219,7 +219,7 @@ class RequestHandler:
     def _check_packets(self, headers: Sequence[DeltaHeader | UpdateReport]) -> None:
         """Raises `RejectedPayload` for a duplicate or unknown fragment, or an oversized packet."""
         if len({header.fragment for header in headers}) < len(headers):
-            raise RejectedPayload("malformed", "expected each fragment once")
+            raise RejectedPayload("malformed", "the request contains duplicate fragments")
         manifest = self.view.state.manifest
         for header in headers:
             if header.fragment not in self.view.state.fragment_states:

@@ -5,10 +5,16 @@ plus the updates that entry n references. An encoded entry consists of its numbe
 previous entry, its tag, and its fields as canonical JSON, separated by spaces. The latest hash
 therefore authenticates the whole log. A `Snapshot` entry summarises all earlier entries.
 
+The host process contains two components: the coordinator service (the "service"), a gRPC server
+that writes the run log, and a storage peer (the "host peer"), which stores and serves the weights.
+
+In a synchronous run, each round waits for a fixed set of trainers. In an asynchronous run, trainers
+send deltas at their own pace.
+
 Terms:
 
-- service: the coordinator (a gRPC server) on the host. It is the only writer of the log.
-- term: as in Raft, the tenure of one host process. Each term begins with a snapshot.
+- term: as in Raft, the period from one start of the service to the next. It begins with a snapshot.
+- commit: a log entry that applies updates to the global weights.
 - manifest: the run's immutable configuration.
 - fragment: a group of parameters that is synchronised as a unit.
 - reducer: the peer that aggregates a fragment's deltas into an update.
@@ -16,7 +22,7 @@ Terms:
 - dense module: the parameters outside the experts of an MoE model. A run that trains only experts
   has no dense module.
 - participant: a trainer that the rounds of a synchronous run wait for.
-- stage: a phase of a run with its own budget, learning rate and dataset.
+- stage: a phase of a run with its own budget (in rounds or tokens), learning rate and dataset.
 
 This module performs no I/O.
 """
@@ -92,10 +98,10 @@ class Rights:
 
     Attributes:
         invite: The id of the invite; empty if the peer joined without one.
-        is_personal: Whether the invite is valid for this peer only.
+        is_personal: Whether the invite is single-use, i.e. valid for this peer only.
         is_trusted: Whether the peer may act as a reducer.
-        max_experts: The number of experts that the peer may choose freely; 0 if it gets the default
-            expert subset.
+        max_experts: The maximum number of MoE experts that the peer may choose for itself; 0 if it
+            gets the default assignment.
     """
 
     invite: Label = ""
@@ -188,12 +194,14 @@ class CommittedDelta:
         peer: The trainer.
         process: The ID of the trainer's process, which changes on each restart.
         sequence_number: The delta's sequence number within that process.
-        num_tokens: The delta's token count, as the maximum over its fragments.
+        num_tokens: The number of tokens that the delta was trained on. If its fragments have
+            different counts, this is the maximum.
         is_clipped: Whether the delta was clipped in at least one fragment.
-        kept: In a synchronous run, the fraction of the trainer's contribution that was merged. This
-            is a size-weighted mean over the delta's fragments.
-        num_credited_tokens: The tokens that this commit adds to the trainer's total. A delta's
-            fragments may be spread over several commits, and only one of them credits the tokens.
+        kept: In a synchronous run, the fraction of the trainer's work for the round that was
+            merged, averaged over the fragments by size. Below 1 if the delta was clipped or the
+            trainer did not complete its local steps.
+        num_credited_tokens: The number of tokens that this commit adds to `Member.num_tokens`. If a
+            delta's fragments are spread over several commits, only one commit counts its tokens.
     """
 
     peer: PeerId
@@ -212,16 +220,17 @@ class Update:
     Attributes:
         fragment: The ID of the updated fragment.
         update: The digest of the update's packet.
-        num_bytes: The size of that packet.
-        weights: The digest of the weights after the update.
+        num_bytes: The size of the update's packet.
+        weights: The digest of the fragment's weights after the update.
         senders: The merged deltas, as indices into `Commit.senders`.
-        tokens: The token count of each expert in the fragment, or a single count if the fragment
-            has no experts.
-        num_credited_tokens: The update's contribution to the run's token total. Only used in runs
-            without a dense module.
+        tokens: The number of tokens that the merged deltas were trained on. There is one count per
+            expert, or a single count if the fragment has no experts.
+        num_credited_tokens: The number of tokens that this update adds to the run's total. Only
+            used in runs without a dense module; see the function `num_tokens`.
         reducer: The peer that computed the update.
-        step_fraction: The factor by which the update was scaled down, or 1. The update contains
-            this fraction of each delta, and the trainers send the rest later.
+        step_fraction: The factor by which the update was scaled down to respect the norm limit; 1
+            if it was not scaled. Only this fraction of each delta is applied, and each trainer adds
+            the unapplied part to its next delta.
         limit: The limit on the norm of the fragment's next update. See `limits`.
         residual: The digest of the compression error, if any. The reducer stores this error and
             adds it to the next update (error feedback).
@@ -257,7 +266,10 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """Records that the expected trainers have joined, or that the organiser ended the wait."""
+    """Records that merging may begin.
+
+    Either all expected trainers have joined, or the organiser has started the run without them.
+    """
 
     TAG: ClassVar[str] = "started"
 
@@ -268,7 +280,7 @@ class Participant:
 
     Attributes:
         name: The name of the trainer, which may not have joined yet.
-        invite: The id of the invite that the host issued for this trainer, if any.
+        invite: The ID of the invite that was issued for this trainer, if any.
         data_size: The amount of data that the trainer has declared; None until it has joined.
         is_excused: Whether rounds proceed without this trainer until it reconnects.
     """
@@ -305,9 +317,9 @@ class ClosedRound:
 
     Attributes:
         weights: The digest of the full model after the round.
-        kept: The merged fraction of each participant's contribution, in roster order. None for a
-            participant that missed the round.
-        sizes: Each participant's dataset size during the round, in the same order.
+        kept: The `CommittedDelta.kept` fraction of each participant, in the order of
+            `Snapshot.participants`. None for a participant that missed the round.
+        sizes: The dataset size of each participant during the round, in the same order as `kept`.
         num_bytes: The total size of the round's updates.
     """
 
@@ -346,18 +358,18 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """Restores fragments to earlier weights, and invalidates all deltas that were sent before.
+    """Restores fragments to earlier weights, and invalidates their pending deltas.
 
     Attributes:
         weights: The digest of the weights to restore, for each affected fragment.
         reason: A human-readable explanation.
         keeps_progress: Whether trainers keep their local progress since their last merged delta. If
             False, they discard it.
-        round: In a synchronous run, the target round for all fragments.
+        round: In a synchronous run, the round that all fragments are reset to.
         lr_factor: The new learning rate multiplier for the built-in training script. None leaves
             the factor unchanged.
-        restored_round: In an asynchronous run, the round whose weights the organiser has restored.
-            The run's round number does not decrease.
+        restored_round: In an asynchronous run, the round whose weights the organiser restored. It
+            is informational: the run's round counter is not reset.
     """
 
     TAG: ClassVar[str] = "rollback"
@@ -413,7 +425,8 @@ class Staged:
 
     Attributes:
         plan: The serialised stage configuration (`StageSpec`).
-        signature: The organiser's signature of `plan`. It prevents the host from forging a stage.
+        signature: The organiser's signature of `plan`. It prevents the service from forging a
+            stage.
         start: The run's round and token counts at the start of the stage.
     """
 
@@ -425,7 +438,7 @@ class Staged:
 
 
 def stages_in(entry: Entry) -> tuple[Staged, ...]:
-    """Returns the stages that an entry begins or lists."""
+    """Returns the stage in a `Staged` entry, or all stages in a snapshot."""
     if isinstance(entry, Snapshot):
         return entry.stages
     return (entry,) if isinstance(entry, Staged) else ()
@@ -440,16 +453,18 @@ class FragmentState:
         weights: The digest of the fragment's weights.
         entry: The number of the log entry that produced these weights.
         num_updates: The number of updates applied so far.
-        tokens: The total tokens of these updates: one count per expert, or a single count if the
-            fragment has no experts.
+        tokens: The total number of tokens in all updates so far. There is one count per expert, or
+            a single count if the fragment has no experts.
         num_bytes: The size of the latest update.
         num_rollbacks: The number of times that the fragment was rolled back.
-        num_resets: The number of these rollbacks that also discarded the trainers' local progress.
+        num_resets: The number of rollbacks that also discarded the trainers' local progress
+            (`Rollback.keeps_progress` was False).
         round: The round of the latest update. Only used in synchronous runs and in runs without a
             dense module.
         num_credited_tokens: In a run without a dense module, the sum of
             `Update.num_credited_tokens`.
-        limit: The norm limit that the latest update set. Read it with `limits.limit_of`.
+        limit: The limit on the norm of the next update, as recorded with the latest update. Use
+            `limits.limit_of` to get the effective limit.
         reducer: The reducer of the latest update.
         residual: The digest of the latest update's compression error.
     """
@@ -483,12 +498,12 @@ class Member:
         name: The peer's unique display name.
         rights: The permissions from the invite that the peer used most recently.
         experts: The experts that the peer trains.
-        contributed: The run's commit count when the peer's latest delta was merged; 0 if none has
-            been merged.
+        contributed: The total number of commits at the time the peer's latest delta was merged; 0
+            if none has been merged.
         earlier_rights: The permissions from the invites that the peer used earlier.
         prompt_format: The prompt format of the peer's training data, as reported by the peer.
-        num_tokens: The tokens of the peer's merged deltas, including rounds that were later rolled
-            back.
+        num_tokens: The total number of tokens in the peer's merged deltas, including rounds that
+            were later rolled back.
     """
 
     peer: PeerId
@@ -531,12 +546,13 @@ class Snapshot:
     """The complete state of a run. Every snapshot but the first summarises the entries before it.
 
     Attributes:
-        term: The term of this entry and the following ones.
+        term: The term to which this snapshot and the following entries belong.
         certificate: The certificate for the service's key, signed by the organiser's run key.
-        host: The storage peer that runs alongside the service.
+        host: The ID of the host peer.
         fragment_states: The states of all fragments.
         members: The admitted peers, oldest first.
-        merged_deltas: Each peer's most recently merged deltas, with the indices of their fragments.
+        merged_deltas: The most recently merged delta of each peer and fragment, as (peer, delta,
+            fragment indices) tuples.
         num_commits: The number of commits so far.
         invite_uses: The number of peers that joined with each invite.
         closed_invites: The IDs of invites that no longer admit new peers.
@@ -544,24 +560,29 @@ class Snapshot:
         addresses: The service's network addresses.
         stop_reason: Why the run is ending; None if it is not.
         is_over: Whether the run has ended.
-        resumed: The run's round and token counts when it was last resumed.
-        has_started: Whether the initial wait for trainers is over.
-        participants: The roster, oldest first.
+        resumed: The round and token counts when the organiser last resumed the run after it had
+            ended.
+        has_started: Whether a `Started` entry has been logged, so that merging may begin.
+        participants: The trainers that a synchronous run waits for, oldest first.
         allowed: The names of the trainers that are exempt from clipping.
         closed_rounds: All completed rounds of a synchronous run, oldest first.
-        first_missing_round: The first gap in the host's update history at the start of its term; 0
-            if the initial weights were missing. See `RunState.kept_rounds`.
+        first_missing_round: The first completed round whose updates were missing from the host
+            peer's storage when this term began; 0 if the initial weights were missing, and None if
+            nothing was. Only earlier rounds can be rebuilt by replaying updates.
         scores: The validation losses of the completed rounds.
         result: The round selected as the final model of a synchronous run.
         lr_factor: The learning rate multiplier, which a rollback can change.
-        stages: The stages that follow the manifest's initial stage, oldest first.
-        milestones: The rounds that the host keeps as permanent checkpoints.
+        stages: The stages that the organiser has added, oldest first. The initial stage is defined
+            by the manifest and is not listed.
+        milestones: The rounds whose checkpoints are kept permanently.
         num_dealt_shards: The number of dataset shards assigned so far.
         unfinished_shards: The assigned shards that still have unread rows.
         branch_points: The rollbacks of the full model, oldest first.
-        last_commits: The last commit of each recent term that has commits, oldest first.
-        abandoned_commit: The last commit of a shorter history that the organiser discarded during a
-            failover to a new host. Peers do not back up that history's weights.
+        last_commits: The last commit of each recent term, oldest first. Terms without commits are
+            omitted. Peers use this list to detect that the log has lost commits.
+        abandoned_commit: After a failover, the last commit of the log that was replaced, unless
+            that log was longer than the new one. Peers normally back up weights that the log has
+            lost, but skip the backup for commits up to this one.
     """
 
     TAG: ClassVar[str] = "snapshot"
@@ -662,9 +683,9 @@ class HashChain:
         is_later_snapshot = isinstance(entry, Snapshot) and number > self.number
         if not is_next and not (may_skip and is_later_snapshot):
             raise IntegrityError(
-                f"the log is broken: expected entry {self.number + 1} after {self.digest[:12]}, "
+                f"hash chain mismatch: expected entry {self.number + 1} after {self.digest[:12]}, "
                 f"got entry {number} after {previous_hash[:12]}. "
-                "It was edited, or two services wrote it"
+                "The log was modified, or was written by two services"
             )
         self.number = number
         self.digest = digest_of(encoded)
@@ -692,7 +713,7 @@ def link_of(encoded: bytes) -> tuple[int, str]:
     """
     number, previous_hash, _ = _split(encoded[:MAX_HEADER_BYTES])
     if not number.isdigit() or len(number) > MAX_NUMBER_DIGITS:
-        raise IntegrityError(f"expected an entry of the log, got {encoded[:100]!r}")
+        raise IntegrityError(f"expected a log entry, got {encoded[:100]!r}")
     return int(number), previous_hash.decode(errors="replace")
 
 

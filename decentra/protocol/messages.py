@@ -1,19 +1,25 @@
-"""The messages that peers exchange with the service, the coordinator (gRPC server) on the host.
+"""The messages that peers exchange with the coordinator service.
+
+The host process contains two components: the coordinator service (the "service"), a gRPC server
+that writes the run log, and a storage peer (the "host peer"), which stores and serves the weights.
+
+Peers report their own state. The service sends each log entry once and in order, along with the
+latest `Plan` (who aggregates and who sends deltas) and `SwarmView` (the status of all peers). These
+two messages describe the current state instead of giving commands, so the latest ones are enough to
+recover from a lost message or a restart.
+
+In a synchronous run, each round waits for a fixed set of trainers. In an asynchronous run, trainers
+send deltas at their own pace.
 
 Terms:
 
-- log: the run's signed, append-only log of updates and membership changes.
-- term: as in Raft, the tenure of one host process.
+- log: the run's signed, append-only log of updates and membership changes. Entries are numbered.
+- term: as in Raft, the period from one start of the service to the next.
 - fragment: a group of parameters that is synchronised as a unit.
 - reducer: the peer that aggregates a fragment's deltas into an update.
 - packet: a serialised, compressed delta or update.
-- plan: the current reducer assignment and the schedule for sending deltas.
-- view: the service's summary of the run and of each peer.
-
-Peers report their own state. The service sends each log entry once and in order, along with the
-latest plan and view. Plans and views describe state instead of giving commands, and a peer
-reconciles its own state with them. Lost messages, restarts and new peers therefore need no special
-handling.
+- rollback: a reset of the global model, or of some of its fragments, to earlier weights.
+- stage: a phase of a run with its own budget (in rounds or tokens), learning rate and dataset.
 
 Every field has a bounded type (see `bounds`). This module performs no I/O.
 """
@@ -72,18 +78,20 @@ class Route(StrEnum):
 
     DIRECT = "direct"
     RELAYED = "relayed"
-    THROUGH_HOST = "through host"  # the host reduces the deltas
+    THROUGH_HOST = "through host"  # the host peer is the reducer
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Term:
-    """The tenure of one host process as the log's writer. Peers follow the highest term.
+    """Identifies a term, the period from one start of the service to the next.
+
+    Terms are ordered. If several services claim the same run, peers follow the highest term.
 
     Attributes:
-        generation: A number that increases with each failover to a new host.
-        service_key: The service's public key in hex, which breaks ties.
+        generation: A number that increases with each failover to a new host machine.
+        service_key: The service's public key in hex. It orders terms of the same generation.
         start: A number that increases each time the service starts.
-        id: A random label, so that two hosts restored from the same backup have different terms.
+        id: A random label, so that two services restored from the same backup have different terms.
     """
 
     generation: Count = 0
@@ -93,7 +101,7 @@ class Term:
 
     @property
     def host(self) -> tuple[int, str]:
-        """The host's identity, as certified by the organiser. It is stable across restarts."""
+        """The generation and key that identify the service. They do not change on a restart."""
         return self.generation, self.service_key
 
 
@@ -125,9 +133,9 @@ class DeltaId:
     Attributes:
         process: The id of the trainer's process, which differs each time the peer starts.
         sequence_number: Increases with each delta that the process encodes.
-        num_rollbacks: The fragment's rollback count in the trainer's copy of the global model. A
-            later rollback invalidates the delta.
-        term_id: The ID of the current term when the delta was last sent.
+        num_rollbacks: The number of times that the delta's fragment had been rolled back when the
+            delta was computed. A later rollback invalidates the delta.
+        term_id: The service's `Term.id` at the time the delta was last sent.
         round: In a synchronous run, the round that the delta belongs to; otherwise 0.
         start: In a synchronous run, the digest of the global model at the start of the round.
     """
@@ -153,14 +161,21 @@ class DataSize:
     num_steps: Count
 
     def steps_of(self, number: int, num_slices: int) -> range:
-        """Returns the local steps of round `number`. Rounds start at 1, and steps start at 0."""
+        """Returns the local steps of round `number` in a run of `num_slices` rounds.
+
+        Rounds are numbered from 1, and steps from 0.
+        """
         first = (number - 1) * self.num_steps // num_slices
         return range(first, number * self.num_steps // num_slices)
 
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """A run's round and token counts when it was resumed or a stage began. Initially both are 0."""
+    """A run's cumulative round and token counts at one point in time.
+
+    It marks where a stage began or where a finished run was resumed. The budget is measured from
+    this point.
+    """
 
     num_rounds: Count = 0
     num_tokens: Total = 0
@@ -179,18 +194,20 @@ NEVER_RESUMED = ResumePoint()
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The first message on a peer's stream.
+    """The first message that a peer sends after connecting to the service.
 
     Attributes:
         peer: The sender.
         process: The ID of the sender's process, which changes on each restart.
         role: The role that the peer was admitted with.
-        name: The requested name, in case the peer has to be admitted again.
+        name: The display name that the peer requests. It is used if the service has to admit the
+            peer again.
         addresses: The sender's network addresses.
-        position: The latest log entry that the peer has received.
+        position: The term, number and hash of the latest log entry that the peer has received.
         revoked: The IDs of revoked peers and invites, according to the sender's copy of the log.
-        experts: The specific experts that the peer requires, if any.
-        num_experts: The requested number of experts, if any.
+        experts: The indices of the MoE experts that the peer asks to train, if it requires specific
+            ones.
+        num_experts: The number of experts that the peer asks to train, if it has a preference.
         max_held_experts: The maximum number of experts that fit in the peer's memory, if known.
         has_open_port: Whether the peer accepts incoming connections and has no upload limit.
         has_weights: Whether the peer has any version of the run's weights.
@@ -220,8 +237,11 @@ class IncludedDelta:
         peer: The trainer that sent the delta.
         delta_id: The id of the delta.
         num_tokens: The number of tokens that the delta was trained on.
-        is_clipped: Whether clipping reduced the delta's weight. See `outer.clipping`.
-        kept: In a synchronous run, the fraction of the trainer's contribution that was merged.
+        is_clipped: Whether the delta was down-weighted because its norm was an outlier. See
+            `outer.clipping`.
+        kept: In a synchronous run, the fraction of the trainer's work for the round that was
+            merged. Below 1 if the delta was clipped or the trainer did not complete its local
+            steps.
     """
 
     peer: PeerId
@@ -233,22 +253,24 @@ class IncludedDelta:
 
 @dataclass(frozen=True, slots=True)
 class UpdateReport:
-    """Describes an update. The reducer sends it to the host, which forwards it to the service.
+    """Describes an update. A reducer sends it to the host peer, which relays it to the service.
 
     Attributes:
         fragment: The ID of the updated fragment.
-        start: The version of the weights that the update applies to, as a log entry number.
+        start: The number of the log entry that produced the weights to which the update applies.
         reducer: The peer that computed the update.
         update: The digest of the update's packet.
-        num_bytes: The size of that packet.
+        num_bytes: The size of the update's packet.
         included: The deltas that were merged into the update.
-        tokens: The token count of each expert in the fragment, or a single count if the fragment
-            has no experts.
-        step_fraction: The factor that the update was scaled down by, or 1. Trainers send the
-            remainder of their deltas later.
-        residual: The digest of the compression error, which is kept for error feedback.
-        magnitude: The norm of the update, measured by the host.
-        weights: The digest of the weights after the update, computed by the host.
+        tokens: The number of tokens that the merged deltas were trained on. There is one count per
+            expert, or a single count if the fragment has no experts.
+        step_fraction: The factor by which the update was scaled down to respect the norm limit; 1
+            if it was not scaled. Only this fraction of each delta is applied, and each trainer adds
+            the unapplied part to its next delta.
+        residual: The digest of the update's compression error. The reducer adds this error to the
+            next update (error feedback).
+        magnitude: The norm of the update, measured by the host peer.
+        weights: The digest of the fragment's weights after the update, computed by the host peer.
     """
 
     TAG: ClassVar[str] = "update-report"
@@ -272,7 +294,8 @@ class Counters:
 
     Attributes:
         num_steps: The number of training steps.
-        num_tokens: The tokens of these steps, excluding steps that were discarded as non-finite.
+        num_tokens: The number of tokens trained on, excluding steps that were discarded because of
+            NaN or infinite values.
         sent_bytes: The number of bytes uploaded.
         received_bytes: The number of bytes downloaded.
         loss: The recent training loss.
@@ -281,21 +304,25 @@ class Counters:
         expert_tokens: (expert, number of routed tokens) pairs.
         max_upload_bytes_per_s: The peer's upload limit; 0 if there is none.
         held_out_loss: The loss of the global model on the peer's held-out data.
-        initial_held_out_loss: The loss of the initial weights on the same data.
-        held_out_round: The round of the most recently evaluated global model.
-        held_out_weights: The digest of that model's weights.
+        initial_held_out_loss: The loss of the run's initial weights on the peer's held-out data.
+        held_out_round: The round of the global model that `held_out_loss` was measured on.
+        held_out_weights: The digest of the weights that `held_out_loss` was measured on.
         stats: Further statistics, such as dataset sizes, epochs and the learning rate.
-        route: The least direct route to any of the peer's current reducers; None for the host, or
-            if the route is unknown.
-        num_reduced_fragments: The number of fragments that the peer reduces.
+        route: How the peer reaches its reducers. `RELAYED` if at least one connection uses a relay,
+            `DIRECT` if none does, and `THROUGH_HOST` if the plan lists no other reducer. None for
+            the host peer, or if no reducer is connected.
+        num_reduced_fragments: The number of fragments for which this peer is the reducer.
         round_steps: In an asynchronous run, the typical number of local steps per delta; 0 if
             unknown.
-        branch: The run's rollback count when the losses were measured.
+        branch: The number of full-model rollbacks before the losses were measured. Each such
+            rollback starts a new branch of the run's history, and the service ignores losses from
+            other branches.
         is_non_finite: Whether the peer has paused because its steps keep producing NaN or infinite
             values.
         is_disk_full: Whether the peer has no disk space left for updates.
-        rescued_round: The round of the peer's latest rescue checkpoint, if any. A peer saves one
-            when the host has lost rounds that the peer still has.
+        rescued_round: The round of the peer's latest backup of lost weights, if any. If the service
+            loses rounds, for example in a restore from an old backup, the peer saves its newer
+            weights before it reloads the global model.
     """
 
     num_steps: Count = 0
@@ -342,20 +369,21 @@ class Heartbeat:
     """A peer's periodic liveness and status report.
 
     Attributes:
-        position: The version of the peer's weights, as a log entry number; 0 if it has no weights
-            yet.
+        position: The number of the latest log entry that the peer has applied to its weights; 0 if
+            it has no weights yet. Unlike `Hello.position`, it excludes entries that were received
+            but not yet applied.
         counters: The peer's statistics.
-        is_done: Whether the peer has finished all its steps and they have been committed.
-        failed_peers: The peers that recently failed the sender's requests, plus the sender itself
-            if its disk is full. These peers are not used as reducers.
-        stuck_weights: The fragments that failed to download, each paired with the digest of the
-            sender's outdated copy. Only the host's value is used.
-        progress_bytes: The bytes downloaded so far, excluding retransmissions. Only the host's
-            value is used.
+        is_done: Whether the peer has finished training and all its deltas have been merged.
+        failed_peers: The peers to which the sender's requests recently failed, plus the sender
+            itself if its disk is full. The service does not choose these peers as reducers.
+        stuck_weights: The fragments whose current weights the sender could not download, each with
+            the digest of the older weights that it has. Set only by the host peer.
+        progress_bytes: The number of bytes downloaded so far, excluding retransmissions. It shows
+            the service that a slow download is still progressing. Set only by the host peer.
         data_size: The amount of training data. Sending it enrols a trainer in a synchronous run.
-        delivered: The trainers that have uploaded their deltas for the current round. Only the
-            host's value is used.
-        trained: The subset of `delivered` with non-empty deltas.
+        delivered: The trainers that have uploaded their deltas for the current round of a
+            synchronous run. The service ignores this field unless the sender is the host peer.
+        trained: The trainers in `delivered` whose deltas are not empty.
     """
 
     TAG: ClassVar[str] = "heartbeat"
@@ -373,7 +401,9 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class Goodbye:
-    """Announces that a peer is leaving, so that its experts can be reassigned immediately.
+    """Announces that a peer is leaving, so that the service need not wait for a timeout.
+
+    If the run reassigns experts (see `Share`), the peer's experts are reassigned immediately.
 
     Attributes:
         reason: A human-readable explanation.
@@ -395,7 +425,7 @@ PeerMessage = Hello | UpdateReport | Heartbeat | ShardReport | Goodbye
 
 @dataclass(frozen=True, slots=True)
 class SlowTrainers:
-    """The trainers that rounds do not wait for. See `pacing`.
+    """The stragglers of an asynchronous run. Rounds do not wait for them. See `pacing`.
 
     Attributes:
         trainers: The ids of the slow trainers.
@@ -411,10 +441,12 @@ class Plan:
     """The current reducer assignment and the schedule for sending deltas.
 
     Attributes:
-        reducers: (fragment, reducer) pairs. The host reduces all fragments that are not listed.
+        reducers: (fragment, reducer) pairs. The host peer is the reducer of all fragments that are
+            not listed.
         current_trainers: With client sampling, the trainers sampled for this round. Empty if all
             trainers may send.
-        slow: The trainers that send deltas less often. They are exempt from sampling.
+        slow: The stragglers, which send deltas less often. They may send even if they were not
+            sampled.
     """
 
     TAG: ClassVar[str] = "plan"
@@ -426,11 +458,12 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """The service's view of one peer.
+    """The status of one peer, as recorded by the service.
 
     `is_live` is True while the peer is connected and responsive, and `experts` lists the experts
-    that it trains. The other fields come from the peer's credential, its `Hello` and its latest
-    `Heartbeat`.
+    that it trains. `position` is the number of the latest log entry applied to its weights.
+    `is_trusted` is True if it may act as a reducer. The other fields are copied from the peer's
+    access credential, its `Hello` and its latest `Heartbeat`.
     """
 
     peer: PeerId
@@ -454,7 +487,12 @@ class PeerView:
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """A peer's permanently assigned subset of the experts of an MoE model."""
+    """The experts of an MoE model that one peer owns, if `placement.num_shares` is set.
+
+    Ownership is meant for fine-tuning: a peer keeps its experts even after it leaves, because they
+    were trained on its data. Without this setting, as in pretraining, experts have no owners and
+    are reassigned when their trainer leaves.
+    """
 
     peer: PeerId
     name: Label
@@ -466,18 +504,19 @@ class ClockView:
     """The run's progress, and the peers that it is waiting for. See `clock`.
 
     Attributes:
-        progress: The fraction of the budget that is used; None if the run has no budget.
+        progress: The fraction of the run's budget (in rounds or tokens) that has been used; None if
+            the run has no budget.
         time_left_s: The estimated time remaining; None if there is no estimate yet.
         awaited: The names of the trainers that have not yet uploaded their deltas for the current
             round.
-        delivered: The names of the trainers that have uploaded them.
+        delivered: The names of the trainers that have uploaded their deltas for the current round.
         num_trained: The number of trainers in `delivered` with non-empty deltas.
         waits_for: A sentence that describes which peers the run is waiting for, and for how long.
             Empty if the run is not waiting.
         is_held_up: Whether the run is blocked by an absent peer. The organiser may have to
             intervene.
-        is_notable: Whether to highlight the wait, because the run is blocked or has waited for at
-            least a minute.
+        is_notable: Whether `waits_for` should be shown prominently. True if the run is blocked or
+            has been waiting for at least a minute.
     """
 
     progress: Fraction | None = None
@@ -501,8 +540,9 @@ class SwarmView:
         is_stopping: Whether the run is ending or has ended.
         is_over: Whether the run has ended.
         reason: The reason why the run is ending.
-        host: The storage peer that runs alongside the service. Every peer can reach it.
-        resumed: The run's round and token counts when it was last resumed.
+        host: The ID of the host peer. Every peer can connect to it.
+        resumed: The round and token counts when the organiser last resumed the run after it had
+            ended.
         clock: The run's progress.
     """
 
@@ -554,12 +594,12 @@ class RestorePoint:
 
 @dataclass(frozen=True, slots=True, order=True)
 class RoundCheckpoint:
-    """A checkpoint that the host saved at the end of a round.
+    """A checkpoint that was saved in the host process at the end of a round.
 
     Attributes:
-        point: The round and its weights.
+        point: The round and the digest of its weights.
         index: The digest of the checkpoint's file list.
-        commit: The log's newest commit when the round was stored.
+        commit: The latest commit (log entry with updates) when the checkpoint was saved.
     """
 
     point: RestorePoint
@@ -577,8 +617,9 @@ class Diagnostics:
         clipped: (peer, fraction of recent deltas clipped) for each peer with clipped deltas.
         num_passes: The number of epochs over the run's public dataset; None if the run has no
             dataset.
-        checkpoints: The earlier rounds that are available to `pull --round`, in addition to the
-            round history of a synchronous run.
+        checkpoints: The saved checkpoints that `decentra pull --round` can download. A synchronous
+            run can also rebuild earlier rounds by replaying its stored updates; those rounds are
+            not listed here.
         is_stalled: Whether no round has completed for a while and none is about to complete.
         is_disk_full: Whether the service has no disk space left for its log.
     """

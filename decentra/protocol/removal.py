@@ -39,7 +39,7 @@ class Removal:
         reset = name_experts(self.experts)
         lines = [f"without {names}: restored the base model's weights in {reset}"]
         for name, experts in self.also_lost.items():
-            lines.append(f"{name}'s training of {name_experts(experts)} is lost as well")
+            lines.append(f"this also discards {name}'s training of {name_experts(experts)}")
         if self.has_dense_parameters:
             lines.append(f"the weights that all peers trained may still contain data from {names}")
         lines.append(
@@ -74,9 +74,9 @@ def plan_removal(
     others = [share for share in shares if share not in removed]
     if others and all(experts.issuperset(share.experts) for share in others):
         raise ConfigError(
-            f"--without {names[0]:.80}: the other peers train the same experts, so they would lose "
-            "all of theirs too. 'decentra rollback --before NAME' rolls a run back to before "
-            "a peer's first delta; in a run with 'init --no-shared', each expert has one owner"
+            f"--without {names[0]:.80}: the other peers train the same experts, so all their "
+            "experts would be reset too. Use 'decentra rollback --before NAME' to roll back to "
+            "before a peer's first delta, or 'init --no-shared' to give each expert one owner"
         )
     also_lost = {}
     for share in others:

@@ -1,4 +1,8 @@
-"""Requests for bulk transfers, sent over gRPC to the host and over libp2p between peers.
+"""Requests that transfer weights, deltas, updates and log entries.
+
+The host process contains two components: the coordinator service (the "service"), a gRPC server
+that writes the run log, and a storage peer (the "host peer"), which stores and serves the weights.
+Requests to the host process are sent over gRPC, and requests between peers over libp2p.
 
 A request is a single message. An upload request is followed by the packets that it announces. The
 response is a sequence of chunks or an error. `LocalPeer` handles requests from both transports.
@@ -22,8 +26,8 @@ from decentra.ids import Buffer, Digest, FragmentId, Party
 from decentra.protocol.bounds import Count, Fraction, Many, PerExpert, PerFragment
 from decentra.protocol.messages import DeltaId, LogPosition, PeerView, SwarmView, UpdateReport
 
-# Large chunks reduce per-chunk overhead. At the minimum download speed, a chunk of this size still
-# arrives in about half of the inactivity timeout (`timing.IDLE_S`).
+# Large chunks reduce overhead, but each must arrive within the inactivity timeout, `timing.IDLE_S`.
+# At the slowest supported download speed, a chunk of this size takes about half of that time.
 CHUNK_BYTES = 256 << 10
 NO_FRAGMENT = FragmentId("")
 
@@ -34,10 +38,12 @@ class GetBlob:
 
     Attributes:
         digest: The digest of the whole blob.
-        fragment: The fragment that the blob belongs to, if any. Weights are computed on demand.
-        offset: The number of bytes that the caller has already received.
-        entry: The number of the log entry that references the blob, or 0. If set, a peer that is
-            still downloading the blob delays its response until it has the blob.
+        fragment: The fragment that the blob belongs to, if any. The responding peer needs it to
+            serve weights, which it computes on demand.
+        offset: The byte offset to start from, for resuming an interrupted download.
+        entry: The number of the log entry that references the blob, or 0. If it is set and the
+            responding peer is still downloading the blob, the response is delayed instead of
+            failing.
     """
 
     TAG: ClassVar[str] = "get-blob"
@@ -50,7 +56,10 @@ class GetBlob:
 
 @dataclass(frozen=True, slots=True)
 class GetLog:
-    """Requests the signed log entries after a position. Each entry is sent as one chunk."""
+    """Requests the signed log entries after `position`, the caller's latest entry.
+
+    Each entry is sent as one chunk.
+    """
 
     TAG: ClassVar[str] = "get-log"
 
@@ -59,14 +68,20 @@ class GetLog:
 
 @dataclass(frozen=True, slots=True)
 class GetSwarm:
-    """Requests a peer's `SwarmReport` as one chunk. `status` uses it if the host is unreachable."""
+    """Requests a peer's `SwarmReport`, which is sent as one chunk.
+
+    `decentra status` falls back to this request if the service is unreachable.
+    """
 
     TAG: ClassVar[str] = "get-swarm"
 
 
 @dataclass(frozen=True, slots=True)
 class SwarmReport:
-    """A peer's own state and its last known view of the swarm. Neither is verified."""
+    """A peer's own status (`me`) and the last known status of the run and its peers (`swarm`).
+
+    Both are self-reported and are not verified.
+    """
 
     me: PeerView
     swarm: SwarmView
@@ -79,7 +94,9 @@ class DeltaHeader:
     Attributes:
         fragment: The fragment that the delta changes.
         delta_id: The delta's ID, which is unique per trainer and fragment.
-        tokens: The token count per expert. Empty if nothing was trained since the last delta.
+        tokens: The number of tokens that the delta was trained on: one count per expert, or a
+            single count if the fragment has no experts. Empty if nothing was trained since the last
+            delta.
         num_bytes: The length of the delta's packet.
         trained_fraction: The fraction of the round's local steps that were completed. Below 1 if
             the training loop ended early or diverged.
@@ -94,7 +111,7 @@ class DeltaHeader:
 
 @dataclass(frozen=True, slots=True)
 class PutDeltas:
-    """Delivers the caller's deltas to their reducer."""
+    """Uploads a trainer's deltas to a reducer. One packet follows for each header."""
 
     TAG: ClassVar[str] = "put-deltas"
 
@@ -103,7 +120,7 @@ class PutDeltas:
 
 @dataclass(frozen=True, slots=True)
 class PutUpdates:
-    """Delivers a trusted reducer's updates to the host."""
+    """Uploads a reducer's updates to the host peer. Only trusted peers may send this request."""
 
     TAG: ClassVar[str] = "put-updates"
 
@@ -112,7 +129,10 @@ class PutUpdates:
 
 @dataclass(frozen=True, slots=True)
 class PutLog:
-    """Uploads signed log entries that the host is missing. `sizes` has their lengths."""
+    """Uploads signed log entries that the service is missing, for example after a restore.
+
+    `sizes` lists the length in bytes of each entry that follows.
+    """
 
     TAG: ClassVar[str] = "put-log"
 

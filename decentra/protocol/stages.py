@@ -76,7 +76,7 @@ def usage_of(stages: Sequence[Stage], now: ResumePoint) -> list[ResumePoint]:
 def advise_on_few_rounds(num_rounds: int) -> str:
     """Returns the warning for a pretraining run whose budget lasts only this many rounds."""
     return (
-        f"the budget lasts about {pluralise(num_rounds, 'round')}, and pretraining learns less "
-        f"from its tokens in fewer than {MIN_PRETRAINING_ROUNDS}. To extend the run: "
+        f"the budget lasts about {pluralise(num_rounds, 'round')}, but pretraining is less "
+        f"token-efficient with fewer than {MIN_PRETRAINING_ROUNDS}. To extend the run: "
         f"decentra stage RUN_DIR --extend --rounds {MIN_PRETRAINING_ROUNDS - num_rounds}"
     )

@@ -62,12 +62,12 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
     is_each_once = 0 < len(senders) == len(report.included)
     are_in_range = all(0 <= delta.num_tokens <= MAX_DELTA_TOKENS for delta in report.included)
     if not is_each_once or not are_in_range:
-        return "expected each sender once, with its tokens"
+        return "expected one or more distinct senders, each with a valid token count"
 
     num_expected = num_parts(report.fragment)
     are_in_range = all(0 <= count <= MAX_DELTA_TOKENS * len(senders) for count in report.tokens)
     if len(report.tokens) != num_expected or not are_in_range:
-        return f"expected the tokens of {num_expected} parts, got {len(report.tokens)}"
+        return f"expected {num_expected} valid token counts, got {len(report.tokens)}"
 
     limit = limits.limit_of(state.staged_manifest, state.fragment_states[report.fragment])
     excess = report.magnitude.ratio_to(limit)
@@ -75,7 +75,7 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
         return f"its norm is {excess:.3g} times the limit"
 
     if not 0 < report.num_bytes <= MAX_UPDATE_BYTES:
-        return f"an update cannot have {report.num_bytes} bytes"
+        return f"invalid update size: {report.num_bytes} bytes"
     return None
 
 

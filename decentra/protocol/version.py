@@ -12,7 +12,7 @@ def describe_version_mismatch(theirs: int, owner: str) -> str:
         theirs: The protocol version of the other side.
         owner: The operator of the other side, such as "the organiser".
     """
-    versions = f"protocol {theirs}, this one speaks {PROTOCOL_VERSION}"
+    versions = f"protocol {theirs}, this installation uses {PROTOCOL_VERSION}"
     if theirs > PROTOCOL_VERSION:
         remedy = "run 'pip install' with the organiser's decentra-*.whl"
         return f"a newer decentra ({versions}): {remedy}"

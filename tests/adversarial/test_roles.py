@@ -125,7 +125,7 @@ def test_peers_end_the_stream_of_a_revoked_observer_and_refuse_new_ones(tmp_path
                 downloader = Downloader(exchange.request)
                 return await downloader.download(weights, MAX_WEIGHTS_BYTES, [peer.hello.peer])
 
-            with pytest.raises(Refused, match="does not know yet who is revoked"):
+            with pytest.raises(Refused, match="has no revocation list yet"):
                 await download()
             await host.start(peer)
             assert await download() == await observer.download(weights)

@@ -169,7 +169,7 @@ def test_a_peer_that_is_killed_for_memory_says_so(cluster: LocalCluster) -> None
 
     counters.write_text("oom_kill 4\n")
     peer.kill()
-    cluster.wait_for("the sidecar's notice", lambda: "memory ran out" in peer.err)
+    cluster.wait_for("the sidecar's notice", lambda: "was probably killed" in peer.err)
 
 
 def host_finetuning(cluster: LocalCluster, model: str, *options: str) -> tuple[Command, str]:

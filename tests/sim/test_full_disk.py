@@ -31,7 +31,7 @@ def test_a_full_disk_is_announced_once_and_so_is_its_end() -> None:
         disk.is_full = False
         await world.until(lambda: state_in_run() == "training")
         assert len(notices()) == 2
-        assert "has room again" in notices()[1]
+        assert "has free space again" in notices()[1]
         await world.until_rounds(2, 30)
         check_all(world)
 

@@ -461,8 +461,8 @@ def test_only_the_run_key_can_revoke_peers_and_stop_the_run() -> None:
             await until(lambda: b" ended " in host.entries[-1])
             with pytest.raises(RunOver, match="enough"):
                 await host.trainer(MALLORY)
-            assert "over already" in await alice.command(RUN_KEY, "stop", "again")
-            with pytest.raises(Refused, match="over already"):
+            assert "already ended" in await alice.command(RUN_KEY, "stop", "again")
+            with pytest.raises(Refused, match="already ended"):
                 await alice.command(RUN_KEY, "rollback", str(RollbackOrder(1)))
 
     run(scenario())
@@ -496,7 +496,7 @@ def test_a_service_without_the_certificate_of_the_run_is_refused() -> None:
         async with local_service(is_started=False) as host:
             invalid_identities = [
                 (host.identity(signer=MALLORY), "signed by"),
-                (replace(host.identity(), tls=create_tls()), "for other keys"),
+                (replace(host.identity(), tls=create_tls()), "does not match its keys"),
             ]
             for identity, reason in invalid_identities:
                 with pytest.raises(ConfigError, match=reason):

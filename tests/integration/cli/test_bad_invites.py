@@ -92,7 +92,7 @@ def test_invites_are_personal_and_one_for_many_can_be_closed(hosted: HostedRun) 
     decentra("invite", root, "anna", "--uses", "2").refused(USAGE, "names or --uses")
 
     for_many = decentra("invite", root, "--uses", "5", "--json").json
-    assert "admits no more peers" in decentra("invite", root, "--close", for_many["token"]).out
+    assert "is closed to new peers" in decentra("invite", root, "--close", for_many["token"]).out
 
 
 def test_a_take_over_needs_the_run_key_and_a_peers_state(hosted: HostedRun, tmp_path: Path) -> None:

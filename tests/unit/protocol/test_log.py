@@ -55,7 +55,7 @@ def test_entries_are_read_as_they_were_written() -> None:
 @pytest.mark.parametrize("indices", [(0, 2, 3), (1,), (0, 1, 0)])
 def test_entries_in_another_order_are_refused(indices: tuple[int, ...]) -> None:
     encoded = encoded_entries()
-    with pytest.raises(IntegrityError, match="the log is broken"):
+    with pytest.raises(IntegrityError, match="hash chain mismatch"):
         read([encoded[index] for index in indices])
 
 

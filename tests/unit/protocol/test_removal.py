@@ -22,7 +22,7 @@ def test_a_removal_names_what_others_lose_and_promises_no_exact_unlearning() -> 
     removal = plan_removal(SHARES, ["anna"], has_dense_parameters=False)
     assert removal.experts == (0, 1, 2)
     assert removal.also_lost == {"cleo": (1, 2)}
-    assert "cleo's training of experts 1-2 is lost" in removal.describe()
+    assert "discards cleo's training of experts 1-2" in removal.describe()
     assert "not exact unlearning" in removal.describe()
     assert "still contain data" not in removal.describe()
 
@@ -35,7 +35,7 @@ def test_a_removal_says_that_dense_parameters_stay() -> None:
 
 def test_a_removal_that_would_empty_the_other_shares_is_refused() -> None:
     with_all = [replace(share, experts=(0, 1, 2)) for share in SHARES]
-    with pytest.raises(ConfigError, match=r"lose all of theirs.*--no-shared"):
+    with pytest.raises(ConfigError, match=r"would be reset too.*--no-shared"):
         plan_removal(with_all, ["anna"], has_dense_parameters=True)
 
 
