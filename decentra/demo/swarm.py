@@ -112,14 +112,14 @@ class _CrashScenario:
             if is_due and last_contribution and self._have_all_joined(status):
                 self.victim.kill()
                 self._restart_round = num_rounds + max(1, DOWNTIME_FRACTION * self._num_rounds)
-                self._enter(CrashPhase.KILLED, f"{name} is killed (kill -9); the others continue")
+                self._enter(CrashPhase.KILLED, f"{name} was killed (kill -9); the others continue")
         elif self.phase is CrashPhase.KILLED:
             if num_rounds >= self._restart_round:
                 await self.victim.start()
                 self._commit_at_restart = status["num_commits"]
-                self._enter(CrashPhase.RESTARTED, f"{name} starts again, and catches up")
+                self._enter(CrashPhase.RESTARTED, f"{name} is restarting and catching up")
         elif self.phase is CrashPhase.RESTARTED and last_contribution > self._commit_at_restart:
-            self._enter(CrashPhase.REJOINED, f"{name} is back: its work is in the model again")
+            self._enter(CrashPhase.REJOINED, f"{name} is back: its deltas are being merged again")
 
     def _have_all_joined(self, status: RunReport) -> bool:
         """Returns whether all peers have joined and are live.

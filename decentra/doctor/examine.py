@@ -100,5 +100,5 @@ def _check_accelerators() -> Finding:
     try:
         from decentra.doctor.accelerators import check_accelerators
     except (ImportError, OSError) as error:
-        return Finding("device", Level.FAIL, f"torch does not load: {error}", "install it again")
+        return Finding("device", Level.FAIL, f"failed to import torch: {error}", "reinstall torch")
     return check_accelerators()

@@ -282,7 +282,7 @@ async def check_proxy(services: Sequence[str], *, is_needed: bool) -> list[Findi
     addresses = proxied_addresses(services)
     if not addresses:
         reason = "NO_PROXY lists the host" if services else "no invite was given"
-        return [Finding("proxy", Level.OK, f"{proxy} was not asked, because {reason}")]
+        return [Finding("proxy", Level.OK, f"{proxy} was not tested, because {reason}")]
 
     errors = []
     for address in addresses:

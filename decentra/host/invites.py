@@ -112,13 +112,14 @@ def roster_warnings(guests: Guests, state: RunState) -> list[str]:
         effect = "may stay untrained" if num_names < num_shares else "will have several owners"
         warnings.append(
             f"{invited}, but the experts are split into {num_shares} shares, so some {effect}. "
-            f"For one share each, make the run with 'decentra init --peers {num_names}'."
+            f"For one share each, create the run with 'decentra init --peers {num_names}'."
         )
     num_peers = manifest.stop.peers
     if num_peers is not None and num_peers != num_names:
         num_awaited = max(num_names, num_peers) if manifest.is_sync else num_peers
         warnings.append(
-            f"{invited}, but the run was made with --peers {num_peers}. It waits for {num_awaited}."
+            f"{invited}, but the run was created with --peers {num_peers}. "
+            f"It waits for {num_awaited}."
         )
     return warnings
 

@@ -65,7 +65,7 @@ def plan_rollback(
     description = _describe(state, to_round)
     if lr_factor is not None:
         description += (
-            f" The factor on the learning rate goes from {state.lr_factor:g} to {lr_factor:g}."
+            f" The learning rate multiplier changes from {state.lr_factor:g} to {lr_factor:g}."
         )
     return RollbackPlan(RollbackOrder(to_round, reachable[to_round], lr_factor), description)
 
@@ -98,8 +98,7 @@ def round_before(
 def _refusal(wanted: str, reachable: Collection[int]) -> Refused:
     choices = format_rounds(reachable) if reachable else "no earlier round"
     return Refused(
-        f"the host does not have {wanted}, so nothing has changed. With --to it can go back to "
-        f"{choices}"
+        f"the host does not have {wanted}, so nothing has changed. Available for --to: {choices}"
     )
 
 

@@ -166,7 +166,7 @@ def service_identity(
     run_public = folder.read(RUN_PUBLIC_KEY_FILE)
     if certificate is None or signed_manifest is None or run_public is None:
         raise ConfigError(
-            f"{run.root} has neither run.key nor credentials made with it; "
+            f"{run.root} has neither run.key nor credentials signed with it; "
             "start the host once on the machine that has run.key"
         )
     chain = TrustChain(manifest.run_id(), run_public)
@@ -210,7 +210,7 @@ def _check_manifest_unchanged(run: RunDir, manifest: Manifest) -> None:
     elif original != current:
         path = run.root / MANIFEST_FILE
         restore_command = shell_command("cp", run.host / MANIFEST_FILE, path)
-        advice = f"put it back: {restore_command}; or make a new run with 'decentra init'"
+        advice = f"restore it: {restore_command}; or create a new run with 'decentra init'"
         raise ManifestMismatch(
             digest_of(current)[:12],
             digest_of(original)[:12],

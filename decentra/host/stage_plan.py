@@ -45,7 +45,9 @@ class StageRequest:
         """Raises ConfigError for options that contradict each other, or that change nothing."""
         num_amounts = (self.num_tokens is not None) + (self.num_rounds is not None)
         if self.is_cooldown and self.is_extension:
-            raise ConfigError("stage: give either --cooldown or --extend; an extension also decays")
+            raise ConfigError(
+                "stage: pass either --cooldown or --extend; --extend includes learning rate decay"
+            )
         if (self.is_cooldown or self.is_extension) and num_amounts != 1:
             raise ConfigError("stage: --cooldown and --extend need either --tokens or --rounds")
         if num_amounts and not (self.is_cooldown or self.is_extension):
@@ -54,15 +56,18 @@ class StageRequest:
             raise ConfigError(f"stage: expected at most {MAX_COUNT:.0e} tokens or rounds")
         if self.is_cooldown and (self.num_rounds or math.inf) < MIN_COOLDOWN_ROUNDS:
             raise ConfigError(
-                f"--rounds: a cooldown takes at least {MIN_COOLDOWN_ROUNDS}, got {self.num_rounds}"
+                f"--rounds: a cooldown takes at least {MIN_COOLDOWN_ROUNDS} rounds, "
+                f"got {self.num_rounds}"
             )
         if self.learning_rate is not None and not 0 < self.learning_rate <= 1:
-            raise ConfigError(f"--lr: expected above 0 and up to 1, got {self.learning_rate:g}")
+            raise ConfigError(
+                f"--lr: expected a number above 0 and up to 1, got {self.learning_rate:g}"
+            )
         if self.lr_floor is not None and not 0 <= self.lr_floor <= 1:
-            raise ConfigError(f"--lr-floor: expected 0 to 1, got {self.lr_floor:g}")
+            raise ConfigError(f"--lr-floor: expected a number from 0 to 1, got {self.lr_floor:g}")
         if not (num_amounts or has_dataset or self.learning_rate or self.lr_floor is not None):
             raise ConfigError(
-                "stage: give --cooldown, --extend, --lr, --lr-floor or --dataset. "
+                "stage: pass --cooldown, --extend, --lr, --lr-floor or --dataset. "
                 "'decentra status' shows the current stage"
             )
 
@@ -140,7 +145,7 @@ def _remaining_decay(state: RunState) -> float:
 
 def _remaining_budget(state: RunState) -> StopSpec:
     if state.progress == 1:
-        raise ConfigError("the run has used its budget, so also give --extend or --cooldown")
+        raise ConfigError("the run's budget is exhausted; also pass --extend or --cooldown")
     stop = state.stage.spec.stop
     used = state.used_in_stage
     return StopSpec(
@@ -177,6 +182,6 @@ def _extended_before_first_round(left: StopSpec, request: StageRequest) -> dict[
     if request.num_rounds is not None and left.rounds and not left.tokens:
         return {"rounds": left.rounds + request.num_rounds}
     raise ConfigError(
-        "--extend: before its first round, the run cannot convert between tokens and rounds. "
-        "Give the unit of its budget, or extend it later"
+        "--extend: cannot convert between tokens and rounds before the first round. "
+        "Use the same unit as the run's budget, or extend the run later"
     )

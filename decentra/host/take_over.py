@@ -63,20 +63,20 @@ def take_over(run: RunDir, source: Path) -> None:
     state = None if peer is None else read_replica_state(peer)
     if peer is None or state is None:
         raise ConfigError(
-            f"{source} has no weights of a run; give the state directory of a trainer or a "
-            "storage peer, which each prints at its start"
+            f"{source} has no weights; pass the state directory of a trainer or a "
+            "storage peer (peers print the path at startup)"
         )
     manifest = _manifest_of(run, peer)
     if len(state.files) < len(manifest.initial_checkpoint):
         raise ConfigError(
-            f"{source} has only some of the run's weights; give another peer's folder"
+            f"{source} has only some of the run's weights; pass another peer's state directory"
         )
     trust = TrustChain(manifest.run_id(), run.run_key().public)
     peer_log = SignedLog(manifest, trust)
     peer_log.extend(state.entries)  # before anything is written
 
     Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
-    with locked_dir(run.host, "stop the host that runs in this folder first"):
+    with locked_dir(run.host, "a host is running in this folder; stop it first"):
         host_log = SignedLog(manifest, trust)
         with closing(LogStore(run.host / LOG_FILE)) as store:
             host_log.extend(store.newest()[1])
@@ -138,8 +138,8 @@ def _manifest_of(run: RunDir, peer: Folder) -> Manifest:
     is_other_run = has_manifest and run.manifest().run_id() != manifest.run_id()
     if is_other_run or peer.read(peer_state.RUN_KEY_FILE) != run.run_key().public:
         raise ConfigError(
-            f"{peer.root} belongs to another run than {run.run_key_file}; give the folder of one "
-            "of this run's peers"
+            f"{peer.root} belongs to another run (it does not match {run.run_key_file}); "
+            "pass the state directory of a peer of this run"
         )
     return manifest
 

@@ -147,7 +147,7 @@ async def find_router(local_host: str, target: tuple[str, int] = SEARCH_TARGET) 
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + SEARCH_S
-    failure = Unreachable("no router answers UPnP")
+    failure = Unreachable("no router responded to UPnP discovery")
     try:
         transport, answers = await _start_search(local_host, target)
     except OSError as error:
@@ -214,7 +214,7 @@ async def _read_router(location: str, local_host: str) -> UpnpRouter:
         if service.has_action("AddPortMapping")
     ]
     if not routers:
-        raise Unreachable("the router answers UPnP, but does not forward ports")
+        raise Unreachable("the router supports UPnP, but does not forward ports")
     for router in routers[:-1]:
         try:
             if await router.public_host() is not None:

@@ -191,7 +191,7 @@ def last_before(entries: Sequence[log.NumberedEntry], peer: str) -> int:
     keys = _keys_of(entries, peer)
     last = _round_before(entries, keys) if is_sync else _entry_before(entries, keys)
     if last is None:
-        raise ConfigError(f"no delta of {peer!r} is in the log; 'decentra status' lists the peers")
+        raise ConfigError(f"the log has no delta from {peer!r}; 'decentra status' lists the peers")
     return last
 
 

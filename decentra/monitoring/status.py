@@ -638,7 +638,8 @@ def describe_mixed_bits(peers: Sequence[PeerReport]) -> str:
     if len(rounded) in (0, len(bits)):
         return ""
     return (
-        f"Only some peers have frozen weights in 4 bits: {', '.join(rounded[:MAX_NAMED_PEERS])}. "
+        f"Only some peers quantize frozen weights to 4 bits: "
+        f"{', '.join(rounded[:MAX_NAMED_PEERS])}. "
         "The model can be much worse on their data, and their held-out loss does not show this. "
         "Have all peers join with --bits 4, or create the run with 'decentra init --bits 4'."
     )
@@ -729,7 +730,7 @@ def _warn_of_lost_rounds(status: RunReport) -> str:
     claims = [f"{peer['name']} (round {peer['rescued_round']})" for peer in peers]
     folder = rescued_path(peers[0]["rescued_round"] or 0)
     return (
-        "These peers report that they have kept weights that this host has lost, for example in a "
+        "These peers report saved weights that are missing on this host, for example after a "
         f"restore from a backup: {format_some(claims, MAX_NAMED_PEERS)}. To discard the weights, "
         f"ask these peers to delete the folder '{folder.parent}' in their state directories. To "
         f"continue from them instead of the current weights, copy the folder {folder} of "
@@ -754,8 +755,8 @@ def _warn_of_untrained_experts(status: RunReport) -> str:
         return ""
     experts = ", ".join(map(str, status["experts_without_peers"]))
     return experts and (
-        f"experts that no peer trains: {experts}; "
-        "the run continues, and they are not updated until a peer with enough memory takes them"
+        f"experts that no peer trains: {experts}; the run continues, but they are not updated "
+        "until they are assigned to a peer with enough memory"
     )
 
 

@@ -92,7 +92,7 @@ EVENTS = {
         trainer="the run's host is responding again", is_routine=True, resolves="service-away"
     ),
     "service-fault": EventKind(),
-    "service-resumed": EventKind(host="the run continues from its log"),
+    "service-resumed": EventKind(host="restored the run from its log"),
     "service-started": EventKind(is_routine=True),
     "service-starting": EventKind(
         trainer="the run's host is starting; rounds continue once it has loaded its weights",

@@ -55,7 +55,7 @@ def describe_differences(of_run: Mapping[str, str]) -> str:
     ours = ", ".join(f"{name} {installed[name]}" for name in differing)
     pins = " ".join(f"{name}=={of_run[name]}" for name in differing)
     return (
-        f"the run was made with {theirs}, and this machine has {ours} "
+        f"the run was created with {theirs}, and this machine has {ours} "
         f"(to match it: pip install {pins})"
     )
 

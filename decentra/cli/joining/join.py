@@ -233,7 +233,7 @@ def _leave_with_launcher() -> None:
 def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
     outcome = result.outcome
     swarm = outcome.swarm
-    reason = outcome.signal_name or swarm.reason or "all its steps are done"
+    reason = outcome.signal_name or swarm.reason or "all steps are complete"
     spent = swarm.time_sheet.total().fractions()
     if as_json:
         summary = {

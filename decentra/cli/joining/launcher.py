@@ -191,7 +191,9 @@ def _supervise(num_ranks: int, max_restarts: int, options: Sequence[str]) -> int
 
         cause = _describe_failure(failures)
         if num_restarts == max_restarts:
-            activity.print_line(f"decentra: {cause}, and --max-restarts {max_restarts} is reached")
+            activity.print_line(
+                f"decentra: {cause}; restart limit reached (--max-restarts {max_restarts})"
+            )
             return ExitCode.FAILED
         num_restarts += 1
         activity.print_line(f"{cause}; restarting the peer ({num_restarts} of {max_restarts})")
@@ -203,7 +205,7 @@ def _describe_failure(failures: Mapping[int, int]) -> str:
     code = failures[rank]
     if code < 0:
         return f"rank {rank} was killed by signal {-code}"
-    return f"rank {rank} ended with exit code {code}"
+    return f"rank {rank} exited with code {code}"
 
 
 def main() -> None:

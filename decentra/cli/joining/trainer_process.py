@@ -161,7 +161,7 @@ def _check_options(manifest: Manifest, config: PeerConfig) -> None:
 
     if manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
-            f"peers of run '{manifest.name}' bring their own training loops: "
+            f"run '{manifest.name}' requires a custom training loop: "
             "wrap your loop in decentra.Swarm(INVITE, model, optimizer)"
         )
     asks_for_experts = config.experts is not None or config.num_experts is not None
@@ -172,7 +172,7 @@ def _check_options(manifest: Manifest, config: PeerConfig) -> None:
         )
     if config.num_experts is not None and config.num_experts > manifest.model.num_experts:
         raise ConfigError(
-            f"--num-experts {config.num_experts}: this run has {manifest.model.num_experts}"
+            f"--num-experts {config.num_experts}: this run has {manifest.model.num_experts} experts"
         )
     if config.experts is not None:
         check_experts(config.experts, manifest.expert_groups())
@@ -307,7 +307,7 @@ def _save_model(invite: Invite, root: Path, options: PeerOptions) -> dict[str, A
     except (DecentraError, OSError) as error:
         pull_command = shell_command("decentra", "pull", root, "my-model")
         activity.print_line(
-            f"the model is not saved: {error}. This peer keeps the weights; to retry, run: "
+            f"could not save the model: {error}. This peer keeps the weights; to retry, run: "
             f"{pull_command}"
         )
         return None

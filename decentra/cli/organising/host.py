@@ -254,12 +254,12 @@ def _print_as_text(
             f"To continue it, run {resume_command}; peers then join with the same invite."
         )
     elif not addresses.invites:
-        paragraphs.append("run.key is not here: run 'decentra invite' on the machine that has it")
+        paragraphs.append("run.key was not found: run 'decentra invite' on the machine that has it")
     else:
         invite_command = shell_command("decentra", "invite", run_dir, "NAME")
         advice = "An invite admits one peer."
         if uses > 1:
-            advice = f"This invite admits {uses} peers, and anyone who has it can use it up."
+            advice = f"This invite admits {uses} peers, and anyone who has it can join."
         paragraphs.append(f"{advice} To invite another peer: {invite_command}")
     if addresses.waits_for:
         paragraphs.append(addresses.waits_for)

@@ -110,12 +110,12 @@ class HttpProxy:
                     raise
         except TimeoutError:
             raise Unreachable(
-                f"{self} does not answer CONNECT {target} within {timeout_s:g} s"
+                f"{self} did not respond to CONNECT {target} within {timeout_s:g} s"
             ) from None
         except OSError as error:
             raise Unreachable(f"{self} does not answer ({error})") from None
         except h11.RemoteProtocolError:
-            raise Unreachable(f"{self} gives no valid HTTP answer to CONNECT {target}") from None
+            raise Unreachable(f"{self} sent no valid HTTP response to CONNECT {target}") from None
         return reader, writer
 
     async def _request_tunnel(self, stream: StreamPair, target: str) -> None:
@@ -133,5 +133,5 @@ class HttpProxy:
                 connection.receive_data(await reader.read(CHUNK_BYTES))
         if connection.their_state is not h11.SWITCHED_PROTOCOL:
             status = f"{event.status_code} {responses.get(event.status_code, '(unknown)')}"
-            advice = _ADVICE_BY_STATUS.get(event.status_code, "it does not reach that address")
-            raise Unreachable(f"{self} answers CONNECT {target} with {status}; {advice}")
+            advice = _ADVICE_BY_STATUS.get(event.status_code, "it cannot reach that address")
+            raise Unreachable(f"{self} responded to CONNECT {target} with {status}; {advice}")

@@ -125,7 +125,7 @@ def test_a_manifest_edited_after_the_start_is_noticed(hosted: HostedRun, tmp_pat
     edited = manifest.read_text().replace('"lr":0.005', '"lr":0.5')
     edited = edited.replace('"inner_steps":5', '"inner_steps":50')
     manifest.write_text(edited)
-    host(run).refused(VERSION, "manifest.json was changed", "put it back")
+    host(run).refused(VERSION, "manifest.json was changed", "restore it: cp")
 
 
 def test_a_damaged_invite_file_counts_as_missing(hosted: HostedRun, tmp_path: Path) -> None:

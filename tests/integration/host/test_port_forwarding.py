@@ -141,7 +141,7 @@ def test_a_hostile_description_gives_one_clear_error(kind: str) -> None:
 @pytest.mark.parametrize("host", ["localhost", f"{LOOPBACK}:1@localhost"])
 def test_a_device_cannot_send_the_host_to_another_address(host: str) -> None:
     router = ScriptedRouter(location_host=host)
-    with pytest.raises(Unreachable, match="no router answers"):
+    with pytest.raises(Unreachable, match="no router responded"):
         opened_ports(router)
     assert router.paths == []
 
