@@ -83,7 +83,7 @@ def test_the_advice_removes_its_problem(pattern: str, section: str, key: str, un
 
 def test_rounds_that_repeat_a_dataset_of_chats_get_a_lower_number() -> None:
     manifest = plan(1, dataset=listed_dataset("messages"), stop={"tokens": None, "rounds": 1000})
-    assert advised(r"80 times.*--rounds (\d+)", manifest) == 50
+    assert advised(r"80 epochs.*--rounds (\d+)", manifest) == 50
 
 
 def test_a_slow_host_is_named_as_the_cause_of_long_rounds() -> None:
