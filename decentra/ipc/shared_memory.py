@@ -51,7 +51,7 @@ def _map_and_close(memory_fd: int, num_elements: int) -> mmap.mmap:
 
 @dataclass(frozen=True)
 class _DeferredPut:
-    """Values that arrived for a fragment while its vector was lent to the trainer."""
+    """A buffered write to a vector that the trainer currently owns."""
 
     transfer: Transfer
     values_N: Tensor
@@ -60,14 +60,14 @@ class _DeferredPut:
 class SharedMemory:
     """The sidecar's thread-safe view of the shared memory.
 
-    A vector is *lent* to the trainer from the time a request is sent until the response arrives.
-    `reserve` adds a further loan, which protects the vector during a snapshot or an evaluation.
-    Values that `put` receives for a lent vector are buffered in private memory until all loans have
-    ended.
+    Ownership of each vector alternates between the two processes, and is tracked by a reference
+    count. `lend` increments the count when the sidecar sends a request, and `take_back` decrements
+    it on the response. `reserve` increments it for the duration of a snapshot or an evaluation.
+    While the count is nonzero, the vector is "lent", and `put` writes to a private buffer instead.
 
-    A vector is either *kept* (resident in memory) or transient, in which case its pages are
-    released to the operating system after each use. Transient vectors save memory but are slower:
-    page faults take about twenty times as long as the copy itself. Initially, all vectors are kept.
+    By default, all vectors stay resident in RAM. `keep_only` makes some of them transient, so that
+    their pages are released after each use. This saves memory, but the resulting page faults take
+    about twenty times as long as the copy itself.
     """
 
     def __init__(self, memory_fd: int, layout: Layout) -> None:
@@ -76,8 +76,8 @@ class SharedMemory:
         vectors = torch.split(memory_M, [fragment.num_elements for fragment in layout.fragments])
         ids = [fragment.id for fragment in layout.fragments]
         self._vectors = dict(zip(ids, vectors, strict=True))
-        self._transient: frozenset[FragmentId] = frozenset()  # the vectors that are not kept
-        self._lent: Counter[FragmentId] = Counter()  # The number of open loans per vector.
+        self._transient: frozenset[FragmentId] = frozenset()  # released after each use
+        self._lent: Counter[FragmentId] = Counter()  # The reference count of each vector.
         # Vectors with values that the trainer has not been asked to apply yet.
         self._pending: dict[FragmentId, Transfer] = {}
         self._deferred: dict[FragmentId, _DeferredPut] = {}
@@ -124,7 +124,7 @@ class SharedMemory:
             self._deferred[fragment] = _DeferredPut(earlier.transfer, earlier.values_N + values_N)
 
     def lend(self) -> dict[FragmentId, Transfer]:
-        """Lends all vectors with pending values, and returns the transfer type of each."""
+        """Hands all vectors with pending writes to the trainer, and returns their operations."""
         with self._lock:
             transfers = self._pending
             self._pending = {}
@@ -132,7 +132,7 @@ class SharedMemory:
             return transfers
 
     def reserve(self, fragments: Collection[FragmentId]) -> None:
-        """Lends vectors for a snapshot or an evaluation, even if they are already lent."""
+        """Increments the vectors' reference counts for a snapshot or an evaluation."""
         with self._lock:
             self._lent.update(fragments)
 
@@ -141,16 +141,16 @@ class SharedMemory:
         self._vectors[fragment].copy_(values_N)
 
     def shift_snapshot(self, fragment: FragmentId, values_N: Tensor) -> None:
-        """Stores a "shift" by overwriting a snapshot that is no longer needed.
+        """Queues an addition to the trainer's weights, reusing the vector of a consumed snapshot.
 
-        Unlike `put` on a reserved vector, this allocates no additional memory.
+        Unlike `put` on a reserved vector, this method allocates no additional memory.
         """
         with self._lock:
             self._vectors[fragment].copy_(values_N)
             self._pending[fragment] = "shift"
 
     def take_back(self, fragments: Collection[FragmentId]) -> None:
-        """Ends one loan of each of these vectors, and stores deferred values if no loan remains."""
+        """Decrements the vectors' reference counts, and flushes buffered writes at zero."""
         with self._lock:
             self._lent -= Counter(fragments)
             for fragment in (self._deferred.keys() & fragments) - self._lent.keys():

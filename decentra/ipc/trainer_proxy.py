@@ -1,14 +1,15 @@
-"""The sidecar's interface for controlling its trainer process.
+"""A remote proxy through which a peer's networking process controls its training process.
 
-The sidecar is the networking process next to the trainer. `ipc.messages` describes the protocol
-between the two.
+The networking process (the sidecar) cannot access the model of the training process (the trainer).
+It sends requests over a socket, and the trainer serves them between optimizer steps. `ipc.messages`
+describes the protocol.
 
-Terms:
-- fragment: a group of parameters that is synchronised as a unit. The layout lists all fragments.
-- vector: a fragment's fp32 buffer in shared memory. N is its number of elements.
-- live weights: the trainer's local model. "The run's weights" are the global model.
-- snapshot: a copy of the live weights in shared memory.
-- exchange: taking a snapshot to compute a delta, or applying an update.
+Weights pass through shared memory, which has one fp32 buffer (a "vector") for each group of
+parameters (a "fragment"). The sidecar either reads a snapshot of the trainer's local (live) weights
+to compute a delta, or writes a global update for the trainer to apply. Both operations are called
+exchanges. A write is pending until the trainer has applied it.
+
+"The run's weights" are the global model. Shapes: N is the number of elements in a fragment.
 """
 
 from __future__ import annotations
@@ -416,9 +417,10 @@ class TrainerProxy:
             self.memory.keep_only(() if self.holds_steps else self._changing)
 
     async def wait_for_room(self) -> None:
-        """Waits for the trainer to apply pending values if too many are in flight.
+        """Applies backpressure by waiting for the trainer if too many writes are pending.
 
-        The limit is `MAX_IN_FLIGHT_ELEMENTS`, and does not include values in resident vectors.
+        The limit is `MAX_IN_FLIGHT_ELEMENTS`. Writes to vectors that stay resident need no extra
+        memory, and do not count.
         """
         if self.memory.num_extra_elements >= MAX_IN_FLIGHT_ELEMENTS:
             await self.wait_until_applied()
@@ -551,13 +553,13 @@ class TrainerProxy:
 
     @asynccontextmanager
     async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:
-        """Reserves vectors for the duration of the `with` block.
+        """Protects vectors from concurrent writes for the duration of the `with` block.
 
-        Requests made in the block are ordered after all values that were written before it. This
-        method does not wait for later values to be applied. A slow trainer receives new updates
-        during every step, so that wait might never end.
+        Requests made in the block are ordered after all earlier writes. This method does not drain
+        later writes, because a slow trainer receives new updates during every step and the wait
+        might never end.
         """
-        await self._wait_for_answers()  # Each response triggers sending the values deferred so far.
+        await self._wait_for_answers()  # Each response also flushes the buffered writes.
         self.memory.reserve(fragments)
         self.send_pending()
         try:
@@ -568,11 +570,11 @@ class TrainerProxy:
 
     @asynccontextmanager
     async def exchanging(self, arriving: Collection[FragmentId] = ()) -> AsyncIterator[None]:
-        """A context manager for taking and encoding a snapshot, or for applying updates.
+        """A context manager that wraps an exchange, and pauses training during it if necessary.
 
-        Training is paused for the duration of the block if `holds_steps` is set, or if the arriving
-        values exceed `MAX_IN_FLIGHT_ELEMENTS`. Without the pause, the trainer could apply only that
-        many values per step.
+        Training pauses if memory is low (`holds_steps`), or if the incoming updates exceed
+        `MAX_IN_FLIGHT_ELEMENTS`. A running trainer applies at most that many elements per step, so
+        larger updates would take several steps to apply.
 
         Args:
             arriving: The fragments whose updates the block applies.
@@ -603,10 +605,9 @@ class TrainerProxy:
         )
 
     def send_pending(self) -> None:
-        """Asks the trainer to apply all pending values in `memory`.
+        """Asks the trainer to apply all pending writes, without waiting for its response.
 
-        This method does not wait for a response, so rounds continue while the trainer is
-        evaluating.
+        Rounds can therefore continue while the trainer is busy with an evaluation.
         """
         transfers = self.memory.lend()
         if not transfers:
@@ -617,19 +618,19 @@ class TrainerProxy:
         task.add_done_callback(self._pending_requests.discard)
 
     async def wait_until_applied(self) -> None:
-        """Waits until the trainer has applied all pending values or has exited."""
+        """Waits until the trainer has applied all pending writes or has exited."""
         self.send_pending()
         while self._pending_requests:
             await asyncio.wait(self._pending_requests)
 
     async def _wait_for_answers(self) -> None:
-        """Sends pending values, and waits for the requests that are outstanding at that point."""
+        """Sends pending writes, and waits only for the requests that have been sent so far."""
         self.send_pending()
         if self._pending_requests:
             await asyncio.wait(self._pending_requests)
 
     async def settle(self) -> None:
-        """Waits until the trainer is between steps, with all values applied and `totals` exact.
+        """Waits until the trainer has applied all writes and reported its exact step count.
 
         Raises:
             TrainingError: The trainer is gone.

@@ -1,13 +1,13 @@
-"""Holds a peer's view of the run: its copy of the log and the latest list of peers.
+"""A peer's local, possibly stale view of the run's state and membership.
 
-This module performs no I/O.
+The view combines two sources. The log is the host's signed, append-only history of updates and
+membership changes, which every peer replicates. The service (the host's gRPC server) streams
+transient state, such as which peers are online. Other components query the view to decide where to
+upload deltas and where to download weights. This module performs no I/O.
 
 Terms:
-    service: The coordinator (a gRPC server) on the host.
-    log: The run's signed, append-only log of updates and membership changes.
     term: As in Raft, the tenure of one host process.
     fragment: A group of parameters that is synchronised as a unit.
-    blob: A content-addressed file, such as an update or a fragment's weights.
     observer: A client with read-only access to the run.
 """
 
@@ -73,11 +73,11 @@ class RunView:
         return self.state.host
 
     def lacks_revocations(self, continuation: Continuation) -> bool:
-        """Returns whether the new entries begin with a snapshot that omits a known revocation.
+        """Returns whether new log entries must be rejected because they would undo a revocation.
 
-        A snapshot summarises the log so far, and must list all revoked peers. If one is missing,
-        this peer keeps its own log as proof of the revocation. This method records the snapshot's
-        term and service addresses, so that the proof can be sent to that service.
+        A host that restarts from an outdated log may not know that a peer was banned. Its log then
+        starts with a state snapshot that omits the revocation. This peer keeps its own log as
+        proof, and records that host's term and addresses in order to connect and deliver the proof.
         """
         first = continuation.entries[0].entry
         if not isinstance(first, log.Snapshot) or self.state.revoked <= set(first.revoked):
@@ -144,7 +144,7 @@ class RunView:
         return self.backoff.avoided(loop_time())
 
     def reachable_peers(self) -> list[PeerId]:
-        """Returns the online peers with an open port, which serve blobs to offload the host."""
+        """Returns the online peers with an open port, which serve files to offload the host."""
         if not self.is_current or self.is_host:
             return []
         present = [peer for peer in self.peers.values() if peer.is_live]
@@ -166,9 +166,9 @@ class RunView:
         return list(dict.fromkeys(holders + others[:MAX_OTHER_SOURCES]))
 
     def note_visit(self, peer: PeerId, *, has_log: bool) -> None:
-        """Records whether a neighbour's log was at least as new as this peer's."""
+        """Updates `holders` after a gossip poll. `has_log` means that the peer was up to date."""
         others = [holder for holder in self.holders if holder != peer]
         holders = [peer, *others] if has_log else others
-        # An attacker can create any number of observers, so observers must not evict members.
+        # Rank members first, so that a Sybil attack with many observers cannot evict them.
         holders.sort(key=lambda holder: holder not in self.state.members)
         self.holders = holders[:MAX_OTHER_SOURCES]

@@ -1,12 +1,14 @@
-"""Buffers incoming deltas in an asynchronous run, and decides when to merge them.
+"""Buffers incoming deltas in an asynchronous run, and decides when to aggregate them.
 
-The model is split into fragments, which are groups of parameters with independent rounds. Each
-fragment has a reducer, the peer that merges the trainers' deltas into an update. The reducer merges
-once enough trainers have sent a delta, or when the straggler timeout expires. A round ends when its
-update is committed to the run log, the signed history of the run.
+The model is split into groups of parameters, called fragments, whose rounds advance independently.
+This code runs on a fragment's reducer, the peer that merges the trainers' deltas into an update.
+The reducer merges once it has a quorum of deltas, or when the straggler timeout expires. The round
+ends when the host commits the update to the run's replicated log.
 
-A packet is a serialised, compressed delta. An empty packet means that the sender has not trained
-the fragment. This module performs no I/O. Callers pass in the event loop time in seconds.
+A packet is the serialised form of a delta. Trainers with nothing to contribute send an empty
+packet, so that the reducer does not wait for them.
+
+This module performs no I/O. Callers pass in the event loop time in seconds.
 """
 
 from __future__ import annotations
@@ -76,10 +78,10 @@ class DeltaInbox:
         return self._allowed_at.get(sender, -math.inf)
 
     def select(self, awaited: Collection[PeerId], now: float) -> dict[PeerId, ReceivedDelta]:
-        """Returns the deltas to merge, and records that the merge waited for `awaited`.
+        """Returns the deltas to merge, and records `awaited` as the round's expected senders.
 
-        Each sender is limited to one delta per `rounds.min_interval_s`, with a burst allowance so
-        that its final deltas are not delayed.
+        A token bucket limits each sender to one delta per `rounds.min_interval_s`. The bucket
+        allows a short burst, so that a sender can flush its final deltas without delay.
         """
         self._awaited = awaited
         interval_s = self._manifest.rounds.min_interval_s or 0.0
@@ -107,13 +109,13 @@ class DeltaInbox:
         return {peer: delta.arrived_at for peer, delta in self.deltas.items()}
 
     def _minority_due_at(self, awaited: Collection[PeerId]) -> float:
-        """Returns the earliest time to merge with fewer than half of the awaited trainers.
-
-        Returns 0 if at least half have sent a delta, or if clipping is disabled or has too few
-        trainers to compare.
+        """Returns the earliest time at which a minority of the trainers may complete a round.
 
         An attacker can forge a delta instantly, which makes honest trainers look like stragglers.
-        Without this delay, many rounds would close with only the attacker's delta.
+        To prevent rounds with only the attacker's delta, a minority must wait for the full timeout.
+
+        Returns 0 if at least half of `awaited` have sent a delta. The delay also does not apply if
+        outlier clipping is disabled, or if there are too few trainers to identify outliers.
         """
         num_arrived = len(self.deltas.keys() & set(awaited))
         is_bounded = self._manifest.outer.clipping and len(awaited) >= MIN_VOTERS
@@ -178,12 +180,11 @@ class AsyncInboxes(Inboxes):
         return [peer for peer in active if peer not in view.plan.slow.trainers]
 
     def _linger_until(self, due: Sequence[FragmentId]) -> float:
-        """Returns the time until which ready fragments are held back to be batched with others.
+        """Returns how long to delay ready fragments in order to batch them, as an absolute time.
 
-        Batching reduces the number of log entries, each of which is sent to every peer. It matters
-        most in large runs with partial participation, where only a cohort of trainers sends at a
-        time. The next cohort starts only after the other fragments are merged too, so waiting for
-        them costs little.
+        Each log entry is broadcast to all peers, so committing several updates in one entry saves
+        traffic. With partial participation, the delay can be longer at little cost, because the
+        next cohort of trainers has to wait for the remaining fragments anyway.
         """
         until = self._small_delta_at + timing.LINGER_S
         if not self._view.plan.current_trainers:

@@ -1,15 +1,12 @@
-"""Uploads this peer's deltas to their reducers, and retransmits them if necessary.
+"""Uploads a peer's deltas with acknowledgements and retransmission.
 
-A delta is retained for retransmission until this peer has applied the update that includes it.
-Retransmissions contain the same bytes. As a result, no delta is lost or merged twice when a reducer
-or the service restarts.
+The model is split into groups of parameters, called fragments. Each fragment's deltas go to its
+reducer, the peer that aggregates them into an update. A reducer can crash after acknowledging a
+delta, so the sender keeps the delta until it has applied the resulting update.
 
-Terms:
-    fragment: A group of parameters that is synchronised as a unit.
-    reducer: The peer that aggregates a fragment's deltas into an update.
-    packet: A serialised, compressed delta or update.
-    service: The coordinator (a gRPC server) on the host.
-    term: As in Raft, the tenure of one host process.
+The sender retransmits a delta if the acknowledgement (a "receipt") times out, or if the reducer or
+the host restarts or is replaced. Retransmissions have the same sequence number and the same bytes
+(the "packet"), so duplicates are detected and each delta is merged exactly once.
 """
 
 from __future__ import annotations
@@ -102,7 +99,7 @@ class DeltaPusher:
                 tasks.create_task(self._request(reducer, deltas))
 
     def outgoing(self, fragment: FragmentId, delta: Delta) -> OutgoingDelta:
-        """Returns the header and packet for sending a delta in the host's current term."""
+        """Returns a delta's header and packet, tagged with the id of the current host process."""
         delta_id = replace(delta.delta_id, term_id=self._view.state.term.id)
         header = DeltaHeader(
             fragment,
@@ -135,7 +132,8 @@ class DeltaPusher:
         if loop_time() < receipt.expires_at:
             self.changed.set_at(receipt.expires_at)
             return None
-        if state.manifest.is_sync:  # rounds can take days, so resend only if the host awaits it
+        # Synchronous rounds can take days, so resend only if the host is waiting for this peer.
+        if state.manifest.is_sync:
             if self._view.peer(self._view.me).name in self._view.swarm.clock.awaited:
                 return outgoing
             self._receipts[fragment] = replace(receipt, first_sent_at=loop_time())
@@ -151,7 +149,7 @@ class DeltaPusher:
         )
 
     def _avoid(self, reducer: PeerId) -> None:
-        """Reports a failed reducer to the service, which reassigns its fragments to the host."""
+        """Reports a failed reducer to the host, which then takes over its fragments."""
         self._view.backoff.add(reducer, loop_time())
         self._session.is_heartbeat_due.set()
 

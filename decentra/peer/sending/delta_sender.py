@@ -1,14 +1,14 @@
-"""Encodes and sends this peer's weight changes (deltas) in an asynchronous run.
+"""The loop that uploads a peer's local progress in an asynchronous run.
 
-`DeltaSchedule` decides when to encode, `DeltaEncoder` encodes the deltas, and `DeltaPusher` sends
-them.
+The training process (the trainer) does not wait for rounds. In the background, this loop copies its
+weights and encodes one delta per fragment (a group of parameters). It uploads each delta to the
+fragment's reducer, which is the peer that aggregates them.
 
-Terms:
-    trainer: This peer's training process.
-    fragment: A group of parameters that is synchronised as a unit.
-    reducer: The peer that aggregates a fragment's deltas into an update.
-    batch: The deltas that are encoded together, at most one per fragment.
-    in flight: Encoded, but not yet merged into an update.
+The protocol is stop-and-wait per fragment: a delta is in flight until it has been merged, and only
+then is the next one encoded. When training ends, a bounded number of final deltas flushes the
+remaining progress.
+
+`DeltaSchedule` decides when to encode, `DeltaEncoder` compresses, and `DeltaPusher` uploads.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class DeltaSender(Sender):
         return tracker.is_complete and tracker.num_steps >= self._final_steps
 
     async def step(self, pushes: asyncio.TaskGroup) -> bool:
-        """Encodes the next batch if it is due, and starts sending all pending deltas."""
+        """Encodes new deltas if they are due, and starts uploading all pending deltas."""
         trainer = self._trainer
         view = self._view
         now = loop_time()
@@ -101,13 +101,13 @@ class DeltaSender(Sender):
             await self._encode_batch()
             self.pace_trainer()
         if self.session.is_open:
-            # Skip fragments whose weights may include updates that the host has since lost.
+            # Skip fragments that may have diverged from the global model and await a download.
             is_unsettled = self.replica.backlog.is_unsettled
             self.pusher.push(filterfalse(is_unsettled, self.trainer_sync.trackers), pushes)
         return False
 
     def _cut_off_unmerged(self) -> None:
-        """Abandons a fragment's unmerged progress once the limit on final deltas is reached."""
+        """Stops flushing the fragments that have used up their quota of final deltas."""
         view = self._view
         for fragment, tracker in self.trainer_sync.trackers.items():
             has_left = validation.has_deltas_left(view.state.newest_delta(view.me, fragment))

@@ -14,10 +14,10 @@ compressed). A log entry changes W and z as follows:
 | includes the delta, but was clipped by a factor s | W + u | z + u - s d |
 | does not include the delta | W + u | z + u |
 
-`log.fate` distinguishes these cases using only the state after an entry, so a peer that skips
-entries reaches the same result. A delta keeps its sequence number and its bytes, even after a
-rollback that preserves local progress. After a restart or failover, the host may resume from a log
-that already includes the delta. The unchanged sequence number lets the peer detect this.
+The log records the sequence number of each peer's last merged delta. `log.fate` compares it with
+the in-flight delta to determine the case, so this also works for a peer that has skipped entries.
+A delta is never renumbered or re-encoded, even after a rollback that preserves local progress. This
+makes resending idempotent if the host restarts from a log that already includes the delta.
 
 The compression error of a delta stays in z, so it becomes part of the next delta. This is error
 feedback (arXiv 1901.09847) without a separate buffer.
@@ -32,9 +32,9 @@ weights drift apart. Pretraining runs therefore decay the error, as SparseLoCo d
 | an update includes it, scaled by s | z + u - b s d where u is nonzero; z elsewhere |
 
 Where u is zero, the update's own compression has dropped the delta's values. The trainer keeps
-these values and sends them again later. A peer that skips entries sees only the sum of their
-updates, and discards slightly more. If a fragment has a single trainer, no drift is possible, so b
-is 1.
+these values and sends them again later. A peer that catches up by downloading full weights sees
+only the sum of several updates. That sum has fewer zeros, so the peer keeps slightly fewer values.
+If a fragment has a single trainer, no drift is possible, so b is 1.
 
 Shapes: N is the number of elements in a fragment.
 """
@@ -106,7 +106,7 @@ class DeltaTracker:
         counted_tokens: The token counts that must not be reported again. They cover merged deltas,
             and any training before this fragment was assigned to the peer.
         num_steps: The last training step whose progress has been merged.
-        is_complete: Whether the latest merged delta left no remainder to send.
+        is_complete: Whether the latest merged delta left no compression or clipping residual.
     """
 
     fragment: Fragment
@@ -154,8 +154,8 @@ class DeltaTracker:
         codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last)
         is_coarse = needs_final_flush(codec, self.manifest)
         if is_coarse and not self.manifest.is_sync:
-            # Report half of the tokens now. The next delta carries the compression error and
-            # reports the other half.
+            # Deltas are weighted by their token counts. Carry half of the tokens over to the next
+            # delta, which contains this delta's compression error.
             tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
 
         delta_N = torch.sub(live_N, weights_N)
@@ -199,8 +199,8 @@ class DeltaTracker:
         pairs = zip(progress.tokens, counted, strict=True)
         tokens = tuple(max(0, total - merged) for total, merged in pairs)
         if is_last and self._recent_tokens and not any(tokens) and not self.is_complete:
-            # The previous delta's remainder is still unsent. A delta needs at least one token to be
-            # merged.
+            # This delta only flushes the residual of the previous one. Deltas with zero tokens are
+            # not merged, so report a nominal count of one.
             return tuple(min(1, num_tokens) for num_tokens in max(self._recent_tokens))
         return tokens
 

@@ -1,15 +1,17 @@
-"""Paces the training process (the trainer) and sends its deltas in a synchronous run.
+"""Drives a peer through the rounds of a synchronous run.
 
-In each round, the trainer runs a fixed range of local steps, called a slice. The peer then sends
-one delta per fragment (a group of parameters that is synchronised as a unit), and the trainer
-blocks until the next round. A slice is valid only for its starting weights. If the global weights
-change before the slice is merged, its progress is discarded.
+In each round, the training process (the trainer) takes a fixed number of local steps, called a
+slice. The peer then uploads one delta per fragment (a group of parameters), and the trainer waits
+at a barrier until the next round. The barrier is implemented as a limit on the trainer's step
+count. If the global weights change before the deltas are merged, as in a rollback, the slice is
+stale and is discarded.
 
-If a training script does not wait for the other peers and starts before the first round has
-completed, it runs as a "trial". It then trains without a step limit, and sends no deltas.
+There are two special cases:
 
-When the run stops, a trainer with a validation set is unblocked once more to evaluate the final
-weights.
+- A "trial" is a dry run without a step limit or uploads. It applies to a script that exits without
+  waiting for other peers, if the script starts before the first round has completed.
+- When the run stops, a trainer with a validation set passes the barrier once more, to evaluate the
+  final weights.
 """
 
 from __future__ import annotations
@@ -81,7 +83,7 @@ class SliceSender(Sender):
         return "waiting" if self._slice is None or self._slice.is_encoded else "training"
 
     def pace_trainer(self) -> None:
-        """Sends the trainer its current slice, and blocks it if the slice cannot be merged."""
+        """Sends the trainer its schedule and step limit. A stale slice pauses the trainer."""
         view = self._view
         self.guard.update()
         if self._is_trial is None and view.is_current and view.peer(view.me).name:
@@ -115,7 +117,7 @@ class SliceSender(Sender):
         self._trainer.set_step_limit(0 if self.guard.is_paused else limit)
 
     async def step(self, pushes: asyncio.TaskGroup) -> bool:
-        """Starts, encodes or sends a slice. Returns whether to call it again immediately."""
+        """Advances the round's state machine. Returns whether to call it again immediately."""
         self.pace_trainer()
         if (self.data_size, self.has_sent_all) != self._declared:
             self._declared = (self.data_size, self.has_sent_all)
@@ -195,7 +197,7 @@ class SliceSender(Sender):
             await self.trainer_sync.discard_progress(list(trackers))
 
     async def _encode_if_trained(self, current: _Slice) -> bool:
-        """Encodes the slice once it is trained, and returns whether deltas were encoded.
+        """Encodes the deltas if the round's local steps are done, and returns whether it did.
 
         If the training loop has ended early, the peer sends its partial progress, followed by empty
         deltas in later rounds.

@@ -1,14 +1,14 @@
-"""Applies changes from the run log to this peer's weights, in a worker thread.
+"""Applies downloaded updates to a peer's weights, in a worker thread.
 
-A change is either an update to add, or a full set of weights to load. See the table in
-`delta_tracker` for how an update affects the live weights.
+A training peer has two copies of the model. The committed weights are its replica of the global
+model. The live weights are in the training process (the trainer), and also contain the local steps
+that have not been merged yet. A global update is added to both copies. If the update includes this
+peer's own delta, that delta is subtracted from the live weights so that it is not counted twice.
+`delta_tracker` has the formulas.
 
-Terms:
-    fragment: A group of parameters that is synchronised as a unit.
-    log: The run's signed, append-only log of updates and membership changes.
-    committed and live weights: The global model, and the trainer's local model.
-    tracker: A `DeltaTracker`, which records how much local progress has been merged.
-    storage peer: A peer that stores and serves the weights, but does not train.
+Each job handles one fragment, which is a group of parameters. It performs one "change": adding an
+update, or overwriting the fragment with fully downloaded weights. The host's replicated log lists
+the updates in order, along with the hash of the resulting weights.
 
 Shapes: N is the number of elements in a fragment.
 """
@@ -42,8 +42,8 @@ class LiveFragment:
     Attributes:
         memory: The shared memory for sending weight changes to the trainer. None before the trainer
             has started.
-        tracker: A copy of the fragment's tracker. The job modifies it in place. None if this peer
-            does not train the fragment.
+        tracker: Records which local steps have been merged. It is a copy, which the job modifies in
+            place. None if this peer does not train the fragment.
         progress: The trainer's steps and tokens so far.
         packed_bits: The bit width of each matrix that the trainer stores quantized, by name.
     """
@@ -59,12 +59,12 @@ class ApplyJob:
     """The inputs for applying one change to one fragment.
 
     Attributes:
-        change: The change, as recorded in the log.
+        change: The operation to perform, and the version of the fragment that it produces.
         payload: The encoded update, or the fragment's full weights.
         store: The committed weights. The job has exclusive access to their tensor. Empty for a new
             fragment.
         state_before: The fragment's state in the log before this change.
-        live: The trainer's state for the fragment. None at a storage peer.
+        live: The trainer's state for the fragment. None if this peer has no trainer.
     """
 
     change: PendingChange
@@ -87,7 +87,7 @@ class AppliedChange:
         store: The new committed weights.
         tracker: The new tracker, if this peer trains the fragment.
         is_recovery: Whether existing weights were replaced with full weights.
-        is_damaged: Whether the weights do not match the log and could not be repaired from disk.
+        is_damaged: Whether the weights failed their hash check and could not be repaired from disk.
     """
 
     change: PendingChange
@@ -185,7 +185,7 @@ def _replace_weights(job: ApplyJob) -> tuple[FragmentStore, Tensor | None]:
 
 
 def _is_reset(job: ApplyJob) -> bool:
-    """Returns whether a rollback requires the peers to drop their progress."""
+    """Returns whether this change includes a rollback that also discards unmerged local steps."""
     if job.state_before is None:
         return False
     return job.change.fragment_state.num_resets > job.state_before.num_resets
@@ -212,7 +212,7 @@ def put_weights(memory: SharedMemory, store: FragmentStore, packed_bits: Mapping
 
 
 def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor) -> None:
-    """Adds the change of the committed weights to the live ones, minus this peer's own delta."""
+    """Adds the global update to the live weights, minus this peer's own merged delta."""
     tracker = live.tracker
     assert tracker is not None, "only trained fragments have a difference"
     own_delta = tracker.settle(change.fragment_state, change.own_delta)

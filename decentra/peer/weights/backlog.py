@@ -1,8 +1,12 @@
-"""Queues the weight changes that a peer has received but not yet applied.
+"""FIFO queues of the work that a peer must do to catch up with the global model.
 
-Changes come from the run log, the signed history of the run. A change is either an update to add,
-or a full set of weights to load. There is one queue per fragment (a group of parameters that is
-synchronised as a unit). This module performs no I/O.
+The host announces each model update in a replicated, append-only log. A peer receives these log
+entries before it has downloaded the updates themselves, so the updates wait here until they have
+been applied.
+
+The model is split into groups of parameters called fragments, and each fragment has its own queue.
+A queue item is a `PendingChange`, or "change" for short. It is one of two operations: add an update
+to the weights, or overwrite them with a full download. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -16,10 +20,10 @@ from decentra.storage.replica_state import PendingChange
 
 
 class Backlog:
-    """The pending changes of each fragment, oldest first.
+    """One FIFO queue of pending changes per fragment.
 
-    A change is removed only after it has been applied, so a fragment without pending changes has
-    the newest weights.
+    A change stays at the head of its queue until it has been applied. An empty queue therefore
+    means that the fragment is up to date.
     """
 
     def __init__(self, view: RunView) -> None:
@@ -28,51 +32,56 @@ class Backlog:
         self._unsettled: set[FragmentId] = set()
 
     def newest_change(self, fragment: FragmentId, update: Digest | None = None) -> PendingChange:
-        """Returns the change that leads to a fragment's latest weights.
+        """Builds a change that targets the fragment's latest version in the log.
 
-        The change applies `update` if it is given, and loads the full weights otherwise.
+        Args:
+            fragment: The fragment to update.
+            update: The hash of the update to add. If None, the change is a full download.
         """
         state = self._view.state
         own_delta = state.newest_delta(self._view.me, fragment)
         return PendingChange(state.fragment_states[fragment], own_delta, update)
 
     def has(self, fragment: FragmentId) -> bool:
-        """Returns whether a fragment has pending changes."""
+        """Returns whether the fragment's queue is non-empty."""
         return bool(self._queues.get(fragment))
 
     def of(self, fragment: FragmentId) -> tuple[PendingChange, ...]:
-        """Returns a fragment's pending changes."""
+        """Returns the contents of the fragment's queue, head first."""
         return tuple(self._queues.get(fragment, ()))
 
     def all(self) -> list[PendingChange]:
-        """Returns the pending changes of all fragments."""
+        """Returns the contents of all queues."""
         return [change for queue in self._queues.values() for change in queue]
 
     def next_changes(self) -> list[PendingChange]:
-        """Returns the oldest pending change of each fragment."""
+        """Returns the head of each non-empty queue."""
         return [queue[0] for queue in self._queues.values() if queue]
 
     def is_next(self, change: PendingChange) -> bool:
-        """Returns whether a change is still the oldest pending one of its fragment."""
+        """Returns whether a change is at the head of its queue."""
         queue = self._queues.get(change.fragment)
         return queue is not None and len(queue) > 0 and queue[0] == change
 
     def is_unsettled(self, fragment: FragmentId) -> bool:
-        """Returns whether a fragment's weights may include updates that the log has dropped."""
+        """Returns whether the fragment is still waiting for the download queued by `restart`.
+
+        Until then, its weights may contain updates that were rolled back or lost in a host crash.
+        """
         return fragment in self._unsettled
 
     def append(self, change: PendingChange) -> None:
-        """Adds a change after the others of its fragment."""
+        """Appends a change to its fragment's queue."""
         self._queues.setdefault(change.fragment, deque()).append(change)
 
     def skip_to_newest(self, fragment: FragmentId, after: PendingChange | None = None) -> None:
-        """Replaces a fragment's pending changes with a download of its latest full weights.
+        """Replaces the fragment's queue with one full download of its latest weights.
 
-        The latest weights are used because other peers may no longer have older ones.
+        The download targets the latest version because other peers may have deleted older ones.
 
         Args:
             fragment: The fragment to download.
-            after: A pending change to keep and apply first.
+            after: A change to keep at the head of the queue, before the download.
         """
         queue = deque([self.newest_change(fragment)])
         if after is not None:
@@ -80,9 +89,10 @@ class Backlog:
         self._queues[fragment] = queue
 
     def restart(self, stale_fragments: Iterable[FragmentId]) -> None:
-        """Drops all pending changes, and queues a full download of each stale fragment.
+        """Clears all queues, and enqueues a full download of each stale fragment.
 
-        This is needed when the peer receives a snapshot of the log instead of the missed entries.
+        Call this method when there is a gap in the log. A peer that is far behind, or whose log has
+        diverged, receives only a snapshot of the run's state and cannot replay the missed updates.
         """
         self._queues = {}
         self._unsettled = set()
@@ -91,7 +101,10 @@ class Backlog:
             self.skip_to_newest(fragment)
 
     def complete(self, change: PendingChange) -> None:
-        """Removes an applied change, unless it has been replaced in the meantime."""
+        """Pops an applied change from the head of its queue.
+
+        Does nothing if `skip_to_newest` or `restart` removed the change while it was being applied.
+        """
         if self.is_next(change):
             self._queues[change.fragment].popleft()
             self._unsettled.discard(change.fragment)

@@ -1,18 +1,15 @@
-"""Tracks which earlier rounds a peer can reconstruct, for rollbacks and for downloads.
+"""Tracks which past versions of the model a peer can restore, for rollbacks and downloads.
 
-Every peer can reconstruct recent rounds from its stored updates. The host also keeps checkpoints of
-selected older rounds.
-
-A checkpoint does not copy any weights. It pins the existing files of that round, which protects
-them from garbage collection. An index blob lists these files, so a client can fetch the entire
-round by digest.
+A peer stores full weights periodically, along with the updates in between, so it can rebuild recent
+rounds by replay. Older files are garbage-collected. To keep older rounds restorable, the host
+checkpoints some of them. A checkpoint copies no weights: it pins the round's existing files, and
+writes an index that lists them. Clients can fetch the entire round by the hash of this index.
 
 Terms:
     fragment: A group of parameters that is synchronised as a unit.
-    log: The run's signed, append-only log of updates and membership changes.
-    blob: A content-addressed file, such as an update or a fragment's weights.
+    log: The host's replicated, append-only log of updates and membership changes.
     stage: A phase of a run with its own budget, learning rate and dataset.
-    milestone: A round that is always kept, such as the last round of a stage.
+    milestone: A round whose checkpoint is never deleted, such as the last round of a stage.
 """
 
 from __future__ import annotations
@@ -34,10 +31,10 @@ NUM_RECENT_ROUNDS = 160  # more rounds than the stored updates usually cover
 
 
 class EarlierRounds:
-    """Records the log entry at which each recent round ended, and checkpoints selected rounds.
+    """Maps recent rounds to their positions in the log, and manages the host's checkpoints.
 
-    Only the task that applies updates may call the coroutines of this class. This ensures that no
-    file is deleted while they run.
+    The coroutines of this class must be called from the task that applies updates. That task
+    deletes old files, so calling them from another task would be a race condition.
     """
 
     def __init__(self, state: RunState, weights: WeightTable, ports: Ports) -> None:
@@ -46,7 +43,7 @@ class EarlierRounds:
         self._ports = ports
         self._recent: dict[int, RestorePoint] = {}  # by round, oldest first
         self._void: set[RoundCheckpoint] = set()  # checkpoints of rounds that were rolled back
-        self._sealed_round: int | None = None  # later entries cannot redefine this round
+        self._sealed_round: int | None = None  # a rollback target, whose weights are final
 
     @property
     def recent(self) -> tuple[RestorePoint, ...]:
@@ -59,15 +56,18 @@ class EarlierRounds:
         return tuple(sorted(self._weights.checkpoints.keys() - self._void))
 
     def follow(self, entry: log.Entry) -> None:
-        """Updates the list of recent rounds after `entry` has been applied to the run's state.
+        """Records the round that a new log entry completes, and invalidates rolled-back rounds.
 
-        In an asynchronous run, a round ends when the dense (non-expert) parameters are updated. If
-        there are none, a round lasts until the next one begins. The last round of a stage or of the
-        run includes all updates up to the end of that stage or run.
+        Call this method after `entry` has been applied to the run's state.
+
+        In an asynchronous run, fragments are updated independently, so round boundaries are a
+        convention. A round ends when the dense (non-expert) parameters are updated. If only experts
+        are trained, a round lasts until the next one begins. The last round of a stage or run also
+        includes all remaining updates.
         """
         state = self._state
         ends_stage = isinstance(entry, log.Ended) or (
-            # On resume, `Ended` has already closed the stage.
+            # If a finished run was resumed, its `Ended` entry already closed the previous stage.
             isinstance(entry, log.Staged) and entry.start != state.resumed
         )
         if not (ends_stage or isinstance(entry, log.Commit | log.Rollback | log.Snapshot)):
@@ -140,7 +140,7 @@ class EarlierRounds:
             index = await self._ports.compute(_pin_stored, self._ports.blobs, checkpoint.index)
             if index is not None:
                 self._weights.checkpoints[checkpoint] = index
-        # The latest checkpoint may be the result of a rollback, so it must not be redefined.
+        # The latest checkpoint may be a rollback target, so treat its weights as final.
         self._sealed_round = max((each.point.round for each in self.checkpoints), default=None)
 
     async def take_due_checkpoints(self, position: int) -> None:
@@ -163,10 +163,10 @@ class EarlierRounds:
                 await self._keep(point, self._index_of(point))
 
     async def keep_newest_closed(self) -> None:
-        """Checkpoints the latest completed round, as a target for a rollback.
+        """Checkpoints the latest completed round before a download overwrites its weights.
 
-        If the host then obtains newer weights for only some fragments, it can roll back to this
-        round to get a consistent model.
+        If the download fails partway, the host has fragments from different rounds. It can then
+        roll back to this checkpoint to get a consistent model.
 
         Raises:
             OSError: The disk is full.

@@ -1,9 +1,13 @@
-"""Fetches the updates and full weights that a peer needs to catch up with the run.
+"""Downloads the data that a peer needs to catch up with the global model.
 
-The run log (the signed history of the run) records only the digest of each change to the weights.
-This module obtains the content, called the payload, which is an encoded update or a fragment's full
-weights. A fragment is a group of parameters that is synchronised as a unit. Each payload is read
-from disk, computed locally, or downloaded from another peer.
+The host announces each update by its hash only. The peer queues the outstanding work in a
+`Backlog`, which has one FIFO queue per fragment (a group of parameters). A queue item, called a
+change, refers to either an update or the fragment's full weights.
+
+This module prefetches the bytes (the payload) for the head of each queue, with limits on
+concurrency and memory. It tries the local disk first, recomputes a new adapter's initial weights,
+and otherwise downloads from other peers or the host. Failed fetches are retried, and an unavailable
+update is replaced by a download of the full weights.
 """
 
 from __future__ import annotations
@@ -62,12 +66,15 @@ class Fetcher:
         self._failed: dict[FragmentId, Digest] = {}  # weights that no source could provide
 
     def collect(self, tasks: asyncio.TaskGroup) -> list[ReadyChange]:
-        """Returns the next changes whose payloads are available, and starts fetching the others."""
+        """Starts new fetches, and returns the changes whose payloads have arrived."""
         self._start_fetches(tasks)
         return sorted(self._fetched.values(), key=lambda ready: self._rank_of(ready.change))
 
     async def prefetch(self, tasks: asyncio.TaskGroup) -> bool:
-        """Starts more fetches while earlier payloads are being applied. Always returns False."""
+        """Starts more fetches while earlier payloads are being applied.
+
+        Always returns False, which makes `tasks.run_steps` sleep until the next fetch finishes.
+        """
         if self._fetched:
             self._start_fetches(tasks)
         return False

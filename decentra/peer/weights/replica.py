@@ -1,19 +1,21 @@
-"""Keeps this peer's weights in sync with the run's log.
+"""Maintains a peer's replica of the global model by replaying the host's log.
 
-Each fragment is updated independently. The peer applies the logged updates one by one, or downloads
-the fragment's full weights if they are smaller than the pending updates. Either kind of change is
-first queued in the `Backlog`. The `Fetcher` then obtains its content (the payload). Finally, a
-worker job applies it to the committed weights in the `WeightTable` and to the trainer's weights.
+This is state machine replication. The host publishes a signed, append-only log of model updates,
+and every peer applies them in order. The model is split into groups of parameters, called
+fragments, which catch up independently. If a fragment's missing updates are larger than its
+weights, the peer downloads the full weights instead.
 
-The initial weights of a new adapter can be computed locally. If a new peer receives the log from
-its first entry, it therefore replays the updates on these weights instead of downloading the model.
+Each such operation (add an update, or load full weights) is called a change, and passes through
+three steps:
 
-Terms:
-    fragment: A group of parameters that is synchronised as a unit.
-    log: The run's signed, append-only log of updates and membership changes.
-    committed weights: This peer's copy of the global model.
-    blob: A content-addressed file, such as an update or a fragment's weights.
-    storage peer: A peer that stores and serves the weights, but does not train.
+1. `follow` reads the log entry and appends the change to a queue in the `Backlog`.
+2. The `Fetcher` downloads its payload, a content-addressed file (blob).
+3. `step` applies the payload to the replica (the committed weights) and to the trainer's model.
+
+In a run that trains a new adapter, the initial weights can be computed locally. A new peer that
+receives the complete log then replays it from the start instead of downloading the weights.
+
+The trainer is the peer's training process. A storage peer has none, and only serves the weights.
 """
 
 from __future__ import annotations
@@ -136,10 +138,11 @@ class Replica:
         return fragment in self.weights and not self.backlog.has(fragment)
 
     def stuck_weights(self) -> tuple[tuple[FragmentId, Digest], ...]:
-        """Returns the fragments that cannot be downloaded, each with its fallback digest.
+        """Returns the fragments that cannot be downloaded, each with a fallback version's hash.
 
-        In a synchronous run, one such fragment makes all fragments fall back to the latest complete
-        round that this peer can reconstruct.
+        The host can roll back to these versions. A synchronous run needs all fragments from the
+        same round, so the result then lists every fragment of the latest round that can be
+        restored.
         """
         digests = self.weights.digests()
         stuck = self.fetcher.stuck_fragments()
@@ -210,7 +213,7 @@ class Replica:
     # ------------------------------------------------------------ Receiving the log
 
     def follow(self, continuation: Continuation) -> None:
-        """Appends new entries to the log, and queues the changes that they make."""
+        """Appends new entries to the local log, and enqueues the updates that they announce."""
         self._has_unsaved_news = True
         branch = self._state.branch
         has_lost_commits = self._prepare_for_lost_commits(continuation)
@@ -240,9 +243,10 @@ class Replica:
             self._trainer_sync.is_rewinding = True
 
     def _prepare_for_lost_commits(self, continuation: Continuation) -> bool:
-        """Returns whether the new entries omit commits that are in this peer's log.
+        """Returns whether the host's log is missing updates that are in this peer's log.
 
-        If so, this notifies the user and, where needed, schedules a backup of the current weights.
+        This can happen if the host was restored from an old backup. The method then notifies the
+        user and, where needed, schedules a backup of this peer's weights.
         """
         snapshot = next((verified.entry for verified in continuation.entries), None)
         state = self._state
@@ -279,8 +283,8 @@ class Replica:
             self.backlog.skip_to_newest(fragment)
             return
         downloads = [item for item in pending if not item.is_stored]
-        # A storage peer ignores the request overhead, which favours updates over full weights. It
-        # needs the recent updates to serve them to other peers.
+        # A storage peer serves recent updates to other peers. Ignoring its request overhead makes
+        # it prefer downloading updates to downloading full weights.
         request_bytes = 0 if self._trainer_sync is None else REQUEST_COST_BYTES
         update_bytes = sum(item.fragment_state.num_bytes + request_bytes for item in downloads)
         weight_bytes = FLOAT_BYTES * self.weights.layout[fragment].num_elements + request_bytes
@@ -313,7 +317,7 @@ class Replica:
         while self._to_verify:
             await self._verify(self._to_verify.pop())
         me = self._view.peer(self._view.me)
-        if self._trainer_sync is not None and me.name:  # named once the run has accepted it
+        if self._trainer_sync is not None and me.name:  # the host assigns a name on joining
             await self._trainer_sync.follow_placement(me.experts)
         self._queue_missing_fragments()
 
@@ -484,19 +488,18 @@ class Replica:
             report_failure(self._ports.events, "saving this peer's state", error)
 
     def _essentials(self) -> object:
-        """Returns the parts of the state whose changes must be saved immediately.
+        """Returns the parts of the state that bypass the rate limit on saving when they change.
 
-        A new checkpoint deletes files that the saved state refers to. A peer's revocation or a new
-        term (a change of the host process) must remain in effect after a restart, even if the host
-        is unreachable.
+        A new checkpoint deletes files that the saved state refers to. Revoked peers and host
+        failovers must be remembered after a restart, even if the host is unreachable by then.
         """
         checkpoints = [store.files.checkpoints for store in self.weights.values()]
         return checkpoints, len(self._state.revoked), self._state.term
 
     def _has_state_to_save(self) -> bool:
-        """Returns whether there is any state worth saving.
+        """Returns whether the state file should be written.
 
-        An incomplete set of initial weights is saved only if it had to be downloaded.
+        A partially loaded model is saved only if that avoids downloading its fragments again.
         """
         has_initial_weights = self._view.is_host or self._state.manifest.model.has_new_adapter
         return self.has_weights or (bool(self.weights) and not has_initial_weights)

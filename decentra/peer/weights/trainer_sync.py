@@ -1,13 +1,12 @@
-"""Sends the global weights to the training process, and tracks which fragments it trains.
+"""Propagates the global model to a peer's training process (the trainer).
 
-This module runs in the sidecar, and passes weights to the trainer through shared memory.
+This code runs in the peer's networking process, which holds a replica of the global model, called
+the committed weights. It copies them through shared memory into the trainer's model (the live
+weights). This happens at startup, when the peer's experts are reassigned, and when local steps must
+be discarded.
 
-Terms:
-    sidecar: The networking process that runs next to the training process (the trainer).
-    fragment: A group of parameters that is synchronised as a unit.
-    committed and live weights: The global model, and the trainer's local model.
-    tracker: A `DeltaTracker`, which records how much local progress has been merged.
-    rewind: Replacing weights that the run has discarded, for example in a rollback.
+Weights are transferred in fragments, which are groups of parameters. Each trained fragment has a
+`DeltaTracker`, which records the local steps that have been merged into the global model.
 """
 
 from __future__ import annotations
@@ -34,13 +33,14 @@ from decentra.storage.fragment_store import FragmentStore
 class TrainerSync:
     """Keeps the trainer's live weights in sync with this peer's committed weights.
 
-    Worker jobs never modify a delta tracker directly. They modify a copy, which then replaces the
-    original.
+    Trackers are copy-on-write: a job in the worker thread modifies a copy, and `put_tracker` swaps
+    it in.
 
     Attributes:
         trainer: The proxy for the training process.
-        is_rewinding: Whether the trainer still has weights that the run has discarded.
-        num_rewinds: The number of completed rewinds.
+        is_rewinding: Whether the trainer still has weights from before a rollback. A host that has
+            lost recent updates has the same effect as a rollback.
+        num_rewinds: The number of rollbacks that the trainer has recovered from.
         num_discarded_tokens: The number of tokens in steps that were discarded as non-finite.
     """
 
@@ -77,7 +77,7 @@ class TrainerSync:
         )
 
     async def follow_placement(self, experts: tuple[int, ...]) -> None:
-        """Sets the trained fragments to these experts plus the fragments that all peers train."""
+        """Applies a new expert assignment. The non-expert fragments are trained by all peers."""
         if experts == self._experts:
             return
         self._experts = experts
@@ -138,7 +138,7 @@ class TrainerSync:
         self.num_discarded_tokens += self.trainer.totals.num_tokens - num_finite_tokens
 
     def end_rewind(self) -> None:
-        """Completes a rewind, and clears the losses that were measured on the old weights."""
+        """Marks the recovery from a rollback as complete, and clears the outdated losses."""
         self.is_rewinding = False
         self.num_rewinds += 1
         self.trainer.forget_losses()
@@ -149,10 +149,9 @@ class TrainerSync:
             await self.trainer.serve_evaluation(self._fill)
 
     async def batches(self, fragments: Iterable[FragmentId]) -> AsyncIterator[list[FragmentId]]:
-        """Yields the fragments in small batches, waiting for shared memory space before each.
+        """Yields the fragments in small batches, with backpressure from the trainer.
 
-        This way, weights that are not resident in RAM use memory only while they are being
-        transferred.
+        Waiting for the trainer to consume earlier batches bounds the temporary memory usage.
         """
         batch: list[FragmentId] = []
         num_elements = 0
