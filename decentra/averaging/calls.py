@@ -1,13 +1,17 @@
-"""Enforces memory and CPU quotas on gRPC calls to the averaging service, the run's coordinator.
+"""Rate limiting and memory quotas for calls to the gRPC server that coordinates a run.
 
-A party is an authenticated caller. Its usage is charged to an account called a holder: an active
-peer has its own holder, and all other callers share one per invite. Handlers access a call only
-through `Call`, so they do not have to enforce quotas or close the calls of revoked parties.
+These limits keep one client from exhausting the host's memory or starving its event loop. They
+apply to authenticated clients (`Party`). Each active peer has its own quota, and other clients with
+the same invite share one. `Party.holder` is the key of a client's quota.
+
+Request handlers read and write through the `Call` wrapper, which enforces both limits:
+
+- CPU: a client that exceeds its share of event loop time is throttled.
+- Memory: a client that sends faster than the handlers read is slowed by TCP backpressure. If a
+  memory limit is still exceeded, the largest connection of the heaviest user is closed.
 
 A connection's memory usage is the sum of its unread bytes, the bytes retained by its handlers, and
-a fixed overhead per connection and per call. If a client sends faster than the handlers read, TCP
-backpressure slows it down. If a memory limit is still exceeded, the holder with the highest usage
-loses its largest connection.
+a fixed overhead per connection and per call.
 """
 
 from __future__ import annotations
@@ -29,8 +33,8 @@ from decentra.runtime.transport.listener import Connection
 
 T = TypeVar("T")
 
-# The memory limit per holder. It must fit the largest upload that is buffered in memory, which is a
-# peer's copy of the run log.
+# The memory limit per quota. It must fit the largest upload that is buffered in memory, which is a
+# peer's replica of the run's update log.
 MAX_HOLDER_BYTES = MAX_BATCH_BYTES + (8 << 20)
 # The total memory limit is COMMON_BYTES plus PLACE_BYTES * max_peers.
 COMMON_BYTES = 64 << 20
@@ -56,7 +60,7 @@ class _Usage:
     """The resource usage of an authenticated connection.
 
     Attributes:
-        party: The party that made the connection's most recent call.
+        party: The client that made the connection's most recent call.
         calls: The connection's open calls.
         unread_bytes: The number of received bytes that no handler has read yet.
         has_room: Set while `unread_bytes` is at most `READ_AHEAD_BYTES`.
@@ -76,7 +80,7 @@ class _Usage:
 
 
 class CallBudgets:
-    """Tracks and limits the memory and event loop time used by all authenticated parties.
+    """Enforces the memory and CPU quotas of all authenticated clients.
 
     Args:
         max_peers: The maximum number of peers in the run.
@@ -95,12 +99,12 @@ class CallBudgets:
         )
 
     def party_of(self, connection: Connection) -> Party | None:
-        """Returns the party that a connection is charged to, or None if it is not tracked."""
+        """Returns the client that a connection is charged to, or None if it is not tracked."""
         usage = self._usage.get(connection)
         return None if usage is None else usage.party
 
     def admit(self, connection: Connection, party: Party) -> None:
-        """Charges a connection's usage to a party from now on."""
+        """Starts charging a connection's usage to the given client."""
         if connection not in self._usage:
             self._usage[connection] = _Usage(party)
             connection.on_received = lambda num_bytes: self._receive(connection, num_bytes)
@@ -119,7 +123,7 @@ class CallBudgets:
             connection.set_paused(False)
 
     def take_back(self, has_budget: Callable[[PeerId], bool]) -> None:
-        """Moves peers that no longer qualify for a dedicated quota to their invite's shared one."""
+        """Demotes peers that are no longer active from a dedicated quota to a shared quota."""
 
         def is_outdated(party: Party) -> bool:
             return party.has_budget and not has_budget(party.peer)
@@ -132,10 +136,9 @@ class CallBudgets:
                 self.admit(connection, replace(usage.party, has_budget=False))
 
     def end_revoked(self, revoked: Collection[str]) -> None:
-        """Closes all connections of revoked parties, after a short delay for sending the reason.
+        """Closes the connections of revoked clients, after a short delay to deliver the error.
 
-        gRPC then cancels the handlers of their calls, which releases their memory and removes them
-        from the transfer queues.
+        gRPC then cancels their handlers, which frees their memory and dequeues their transfers.
         """
         for connection, usage in self._usage.items():
             parties = {usage.party, *filter(None, (call.party for call in usage.calls))}
@@ -168,10 +171,10 @@ class CallBudgets:
             self.update(connection)
 
     def _receive(self, connection: Connection, num_bytes: int) -> None:
-        """Accounts for received bytes, and pauses the connection if it is over a limit.
+        """Counts received bytes, and pauses the socket if the client is over a limit.
 
-        The connection is also paused if its party is over the CPU quota. Throttling the handlers
-        alone is not enough, because gRPC uses CPU time even for calls that are cancelled.
+        The CPU quota is enforced here as well as in the handlers, because gRPC uses CPU time even
+        for calls that are cancelled.
         """
         usage = self._usage.get(connection)
         if usage is None:
@@ -214,9 +217,9 @@ class Call:
         context: gRPC's context.
         metadata: The call's metadata.
         connection: The underlying connection.
-        party: The party that is charged for the call. None for unauthenticated clients, the
+        party: The client that is charged for the call. None for unauthenticated clients, the
             organiser and the storage peer in the host process.
-        budgets: The quotas of all parties.
+        budgets: The quotas of all clients.
         held_bytes: The number of bytes that the handler retains in memory for this call.
     """
 
@@ -228,11 +231,11 @@ class Call:
     held_bytes: int = 0
 
     async def timed(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Awaits a coroutine, and charges its CPU time to the call's party."""
+        """Awaits a coroutine, and charges its CPU time to the client."""
         return await self.budgets.time.run(coroutine, self.charge)
 
     def charge(self, spent_s: float) -> None:
-        """Charges the call's party for CPU time that was spent on its behalf."""
+        """Charges `spent_s` seconds of CPU time to the client's quota."""
         if self.party is not None:
             self.budgets.time.charge(self.party.holder, spent_s)
 
@@ -247,13 +250,13 @@ class Call:
         Raises:
             TimeoutError: No message arrived within `timeout_s`.
         """
-        # A throttled party's connection is paused, so exclude that time from the timeout.
+        # Wait out any throttling first, so that it does not count towards the timeout.
         await self._wait_for_time()
         async with asyncio.timeout(timeout_s):
             data = await self.context.read()
         if data is grpc.aio.EOF:
             return None
-        # Many of the party's calls may have received a message at the same time.
+        # Check again: the client's concurrent calls may have used up its quota during the read.
         await self._wait_for_time()
         self.budgets.note_read(self.connection, len(data))
         return bytes(data)

@@ -1,14 +1,15 @@
-"""Limits the norm of the next update and the token count that a delta may report.
+"""Adaptive norm clipping for updates, and a cap on self-reported token counts.
 
-These limits protect a run against faulty or malicious peers. They are tracked per fragment, a group
-of parameters that is synchronised as a unit. They complement `outer.clipping`, which compares the
-deltas within one round. The limits here are based on earlier updates, so they also work if a round
-has only one contributor.
+Both limits protect a run against faulty or malicious peers. They are tracked separately for each
+parameter group (fragment).
 
-The host records the norm limit in the run log. The peer that aggregates the fragment clips its
-update to that limit, and the host rejects an update that exceeds it. Trainers add the clipped
-remainder to their next deltas (error feedback). Clipping therefore delays an honest trainer's
-progress but does not discard it, unless `codec.error_decay` is set.
+The clipping threshold ("limit") is a multiple of the exponential moving average (EMA) of past
+update norms. The host recomputes it after each update of an asynchronous run. The aggregating peer
+clips the next update to the threshold, and the host rejects an update that exceeds it. Unlike the
+outlier clipping in `outer.clipping`, this also works if a round has only one contributor.
+
+Trainers add the clipped remainder to their next deltas (error feedback), so no progress is lost
+unless `codec.error_decay` is set.
 
 A norm (`Magnitude`) has two components: the RMS of the whole fragment, and the peak, which is the
 largest per-tensor RMS. This module performs no I/O.
@@ -25,13 +26,13 @@ from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
 from decentra.ids import experts_of, module_of_fragment
 from decentra.protocol.log import FragmentState
 
-HEADROOM = 4.0  # a limit is this multiple of the moving average of the update norms
-NUM_AVERAGED = 8  # window of that average; a limit therefore grows by at most 37.5% per round
+HEADROOM = 4.0  # threshold = HEADROOM * EMA of the update norms
+NUM_AVERAGED = 8  # inverse EMA weight; the threshold grows by at most 37.5% per round
 EXPERT_SPREAD = 2.0  # an expert's limit is at most this multiple of the other experts' median
-MIN_SENDERS_TO_OUTVOTE = 3  # fewer senders have no majority that could identify an outlier
+MIN_SENDERS_TO_OUTVOTE = 3  # the minimum number of senders for outlier detection
 MIN_RMS = 1e-12
 
-# A delta may always report this many tokens, or this fraction of `stop.tokens` if that is less.
+# The token cap is at least min(FREE_TOKENS, FREE_FRACTION_OF_RUN * stop.tokens).
 FREE_TOKENS = 1 << 20
 FREE_FRACTION_OF_RUN = 1 / 8
 
@@ -97,11 +98,12 @@ def limits_of_other_experts(
     sender_shares: Sequence[Collection[int]],
     trained_experts: Collection[int],
 ) -> list[Magnitude]:
-    """Returns the limits of other peers' experts, which cap the limit of the updated expert.
+    """Returns the thresholds of the MoE experts that other peers train, as a reference.
 
-    A limit follows the average of earlier updates, so an MoE expert's only trainer could raise it
-    round by round. This cap prevents that. The result is empty if the fragment has no experts, or
-    if the update has at least `MIN_SENDERS_TO_OUTVOTE` senders.
+    An expert's only trainer could inflate that expert's EMA by sending ever larger deltas.
+    `next_limit` prevents this by capping the threshold relative to the returned values. The result
+    is empty if the fragment has no experts, or if the update has at least `MIN_SENDERS_TO_OUTVOTE`
+    senders.
 
     Args:
         updated: The state of the fragment that is being updated.
@@ -127,10 +129,9 @@ def _rounded(length: float) -> float:
 
 
 def max_tokens(manifest: Manifest, fragment_state: FragmentState) -> int:
-    """Returns the maximum number of tokens that one delta of this fragment adds to the log.
+    """Returns the cap on the token count that one delta may report for this fragment.
 
-    Larger reported counts are capped at this value, so that a single false report cannot end a run
-    that has a `stop.tokens` budget.
+    Without the cap, a single inflated count could reach `stop.tokens` and end the run.
     """
     free_tokens = FREE_TOKENS
     if manifest.stop.tokens is not None:

@@ -1,10 +1,12 @@
-"""Schedules validation in a synchronous run, and selects the best round as the final model.
+"""Validation schedule and best-checkpoint selection for a synchronous run.
 
-After certain rounds, every trainer evaluates the global model on its own held-out data. The run log
-records these validation losses as `log.Score` entries. The final model is the last round, unless an
-earlier round is clearly better for most trainers.
+After certain rounds, every trainer evaluates the global model on its own held-out data, and the
+host records the validation losses as `log.Score` entries in the run's replicated log. When the run
+ends, the host selects the last round's checkpoint as the final model, unless an earlier checkpoint
+is clearly better for most trainers.
 
-A *budget* is the run's configured number of rounds. Resuming a finished run starts another budget.
+A *budget* is the configured number of rounds. A finished run can be resumed for the same number of
+rounds again, and only checkpoints from that latest budget are candidates.
 
 The losses are self-reported. A dishonest trainer can break a tie between the others, or force the
 selection of the last round. This module performs no I/O.
@@ -23,14 +25,13 @@ from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
 from decentra.runtime.units import format_some
 
-# Bounds on the number of validated rounds per budget. Within these bounds, the last round of each
-# epoch is validated.
+# Validation runs once per epoch, with the number of validations per budget clamped to this range.
 MIN_VALIDATIONS = 3
 MAX_VALIDATIONS = 10
-CLEAR_DIFFERENCE = 0.03  # as a fraction of a peer's initial loss; less than this may be noise
-MIN_GAIN = 0.01  # in the same unit; smaller changes in a peer's loss are ignored
+CLEAR_DIFFERENCE = 0.03  # significance threshold, relative to a peer's initial loss
+MIN_GAIN = 0.01  # smaller changes, relative to a peer's initial loss, are ignored
 MIN_KEPT_GAIN = 3 / 4  # the fraction of each peer's improvement that a selected model must retain
-ROUNDING = 0.005  # relative tolerance between two measurements of a loss, even in 16-bit precision
+ROUNDING = 0.005  # relative tolerance for comparing losses; allows for 16-bit rounding errors
 
 Losses = Mapping[int, float]  # one peer's held-out losses, by round
 
@@ -70,9 +71,8 @@ def new_scores(
         state: The state of the run.
         name: The trainer's name.
         counters: The trainer's latest report.
-        is_enrolling: Whether the trainer has just connected. If its initial loss has changed, it
-            now uses different held-out data or a different precision, so its earlier losses are
-            discarded.
+        is_enrolling: Whether the trainer has just connected. A changed initial loss then indicates
+            new held-out data or a new precision, and invalidates the trainer's earlier losses.
     """
     if name not in state.participants or state.participants[name].data_size is None:
         return []
@@ -126,12 +126,16 @@ def losses_in(scores: Mapping[int, log.Score]) -> Losses:
 
 
 def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: range) -> log.Result:
-    """Returns the last round, unless an earlier one is clearly better.
+    """Selects the best checkpoint, defaulting to the last round.
 
-    An earlier round qualifies only if every peer has validated it. It must also be clearly better
-    for a majority of the peers, retain `MIN_KEPT_GAIN` of each peer's improvement at the last
-    round, and have a lower total loss. If several rounds qualify, the round with the lowest total
-    loss is selected. Each peer's losses are normalised by its initial loss.
+    Each peer's losses are normalised by its initial loss. An earlier round is a candidate if:
+
+    - every peer has evaluated it,
+    - it beats the last round by more than `CLEAR_DIFFERENCE` for a majority of the peers,
+    - every peer retains at least `MIN_KEPT_GAIN` of its final loss reduction, and
+    - its total loss is no higher than the last round's.
+
+    The candidate with the lowest total loss is selected.
 
     Args:
         manifest: The run's configuration.

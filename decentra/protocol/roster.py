@@ -1,17 +1,15 @@
-"""The roster of a synchronous run: the trainers that each round waits for.
+"""The round barrier of a synchronous run, and per-trainer participation statistics.
 
-Terms:
+Each round waits for deltas from a list of registered trainers, the *participants*. A trainer is
+registered when it is invited by name, or when it joins and reports its dataset size. The organiser
+can *excuse* a participant, which removes it from the barrier until it reconnects (`decentra
+excuse`, or the timeout `stop.patience_s`).
 
-- participant: a trainer on the roster. It was invited by name, or has joined and declared its data
-  size.
-- slice: one participant's local steps for one round.
-- excused: skipped by the rounds until it reconnects. The organiser excuses a participant with
-  `decentra excuse`, or by setting the timeout `stop.patience_s`.
-- budget: the run's configured number of rounds. Resuming a finished run starts another budget.
-- fragment: a group of parameters that is synchronised as a unit.
+Each participant's training steps are divided over the configured number of rounds, the *budget*.
+The steps of one round are a *slice*. Resuming a finished run starts another budget. The statistics
+here measure how much of that work reached the global model, given missed rounds and clipping.
 
-A round completes when every participant that is not excused has uploaded its deltas. The roster is
-derived entirely from the run log, and this module performs no I/O.
+All functions read the replicated `RunState` and perform no I/O.
 `tests/unit/protocol/test_slices_toy.py` checks these rules by exhaustive search.
 """
 
@@ -56,7 +54,7 @@ def is_complete(state: RunState, delivered: Collection[PeerId]) -> bool:
 
 
 def is_whole_slice(state: RunState, peer: PeerId, fragments: Collection[FragmentId]) -> bool:
-    """Returns whether `fragments` includes every fragment that the peer trains."""
+    """Returns whether `fragments` covers all parameter groups that the peer trains."""
     member = state.members.get(peer)
     if member is None or not fragments:
         return False
@@ -65,17 +63,17 @@ def is_whole_slice(state: RunState, peer: PeerId, fragments: Collection[Fragment
 
 
 def senders(state: RunState, fragment: FragmentId) -> set[PeerId]:
-    """Returns the members whose deltas make up a fragment's update in the current round."""
+    """Returns the peers that must send a delta for this parameter group in the current round."""
     members = filter(None, (state.member_named(each.name) for each in expected(state)))
     module = module_of_fragment(fragment)
     return {member.peer for member in members if is_trained(module, member.experts)}
 
 
 def counted_fractions(state: RunState) -> dict[str, float]:
-    """Returns the fraction of each participant's declared steps that counts towards its weight.
+    """Returns the factor by which each participant's averaging weight is scaled down.
 
-    A participant's weight in the average depends on its self-reported step count. To stop one
-    participant from dominating, the count is capped at `outer.max_weight` times the median.
+    Deltas are averaged with weights based on self-reported step counts. To stop one participant
+    from dominating, each count is capped at `outer.max_weight` times the median.
     """
     steps = {}
     for participant in state.participants.values():
@@ -94,11 +92,11 @@ def capped_step_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[st
 
 
 def kept_slices(state: RunState, name: str) -> list[float | None]:
-    """Returns the merged fraction of a participant's slice in each round, or None if missed.
+    """Returns the fraction of a participant's work that was merged in each round.
 
-    A participant may have trained some rounds on only a subset of its data. Each fraction is
-    therefore scaled by the participant's data size in that round, relative to its largest data size
-    within the same budget.
+    Missed rounds are None. Rounds trained on a subset of the data count proportionally less: each
+    fraction is scaled by the dataset size in that round, divided by the participant's largest
+    dataset size in the same budget.
     """
     index = list(state.participants).index(name)
     num_slices = state.manifest.stop.num_slices
@@ -119,7 +117,7 @@ def _figure_of(figures: Sequence[float | None], index: int) -> float | None:
 
 
 def num_missed_steps(state: RunState, name: str, size: DataSize) -> int:
-    """Returns a participant's steps in the rounds that it missed, including before it joined."""
+    """Returns the number of steps that a participant missed, including before it joined."""
     slices = enumerate(kept_slices(state, name), start=1)
     missed = [number for number, kept in slices if kept is None]
     return sum(len(size.steps_of(number, state.manifest.stop.num_slices)) for number in missed)
@@ -138,7 +136,7 @@ def expected_rounds(state: RunState, name: str, num_rounds: int | None = None) -
 
 
 def coverage(state: RunState, name: str, num_rounds: int | None = None) -> float:
-    """Returns the fraction of a participant's steps in its `expected_rounds` that was merged."""
+    """Returns the merged fraction of a participant's steps, over its `expected_rounds`."""
     num_slices = state.manifest.stop.num_slices
     size = state.participants[name].data_size or DataSize(0, num_slices)
     slices = kept_slices(state, name)

@@ -1,18 +1,18 @@
-"""Decides how long a round of an asynchronous run waits for stragglers.
+"""Straggler mitigation for asynchronous runs: a barrier with an adaptive timeout.
 
-The model is synchronised in fragments (groups of parameters), and the same policy applies in two
-places. The peer that aggregates a fragment waits for deltas from several trainers, and a trainer
-waits for updates to several fragments. This module calls whatever is awaited a *source*.
+The barrier waits for a set of *sources*, and is used in two places. An aggregating peer waits for
+deltas, and its sources are trainers. A trainer waits for updates, and its sources are the model's
+parameter groups.
 
-A source's *duration* is measured from the end of the last round that included it to its next
-arrival. A source that takes more than twice the median duration is a straggler. Rounds do not wait
-for a straggler until it has been on time twice in a row, so a source that slows down delays the
-others only once. Late arrivals are included in the next round.
+A source's *duration* is its latency: the time from the end of its previous round to its next
+arrival. A source that exceeds twice the median latency is marked as a straggler. Later rounds do
+not wait for it until it has been on time twice in a row. Late arrivals are included in the next
+round.
 
-A source's first duration is an underestimate, because the source started working before timing
-began. With many sources, this barely affects the median. With two, that one measurement would make
-the other source look slow, and two equally fast trainers would end up in alternating rounds. The
-first duration is therefore ignored in that case.
+The first latency sample of a source is too low, because the source began working before the timer
+started. With many sources, the median is robust to this. With only two, the sample is ignored.
+Otherwise one of two equally fast trainers would be marked as a straggler, and the two would
+contribute to alternate rounds.
 
 This module performs no I/O.
 """
@@ -34,9 +34,8 @@ NUM_ON_TIME_TO_RECOVER = 2
 # With two sources, the minimum wait for the second source's first arrival. Peers that are started
 # together become ready a few seconds apart.
 FIRST_WAIT_S = timing.CALL_S
-# A source's typical duration is the maximum of this many recent durations. The latest duration
-# alone is unreliable: after a late delta, the next one often arrives immediately, which would make
-# all other sources look slow.
+# A source's latency estimate is the maximum over a sliding window of this many samples. A single
+# sample is too noisy, because a late delta is often followed immediately by the next one.
 NUM_DURATIONS = 4
 
 
@@ -118,9 +117,8 @@ class StragglerPolicy(Generic[Source]):
     def forget(self, source: Source) -> None:
         """Removes all records of a source that has left.
 
-        Do not call this for a trainer that is merely not sampled for a round. Such a trainer
-        responds immediately when it is next sampled. Without its earlier durations, it would make
-        the others look slow.
+        Do not call this for a trainer that client sampling has merely skipped. Such a trainer has a
+        delta ready when it is next sampled, and that near-zero latency alone would skew the median.
         """
         self._stragglers.pop(source, None)
         self._started_at.pop(source, None)
@@ -130,7 +128,7 @@ class StragglerPolicy(Generic[Source]):
         return self._started_at.get(source, self.round_began_at)
 
     def _min_wait_s(self, source: Source) -> float:
-        """Returns how long to wait for one of two sources while the other's pace is unknown."""
+        """Returns the minimum wait for one of two sources while the other's latency is unknown."""
         if source not in self._started_at:  # it may still be starting up, or be far slower
             return FIRST_WAIT_S
         if not self._is_pace_known(source):  # it delivered first, so it cannot be much slower

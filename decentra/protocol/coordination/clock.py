@@ -1,11 +1,15 @@
-"""Decides when training starts and which trainers each round waits for, and estimates time left.
+"""Tracks which trainers a run is waiting for, and estimates the run's remaining time (ETA).
 
-Every run waits for `stop.peers` trainers before it starts. After that, an asynchronous run does not
-wait for specific trainers. In a synchronous run, each round waits for a delta from every
-*participant*, a trainer on the run's roster (see `roster`). An *excused* participant is skipped
-until it reconnects.
+The host runs this logic as peers join, leave and upload deltas. There are two barriers:
 
-Decisions are returned as entries for the run log. This module performs no I/O.
+- At startup, every run waits until enough trainers (`stop.peers`) have joined.
+- In a synchronous run, each round waits for a delta from every registered trainer. The code calls
+  these trainers *participants*, and their list the *roster*.
+
+An offline participant would block the round indefinitely. It can therefore be *excused*, which
+removes it from the barrier until it reconnects.
+
+This module performs no I/O. It returns state changes as entries for the run's replicated log.
 """
 
 from __future__ import annotations
@@ -23,20 +27,20 @@ from decentra.protocol.messages import ClockView, DataSize, Role
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
 
-DEFAULT_PEERS = 2  # a synchronous run waits for this many if no peers were invited by name
+DEFAULT_PEERS = 2  # the default for `stop.peers` if no peers were invited by name
 NUM_TIMED_GAINS = 64  # the number of progress samples used to estimate the remaining time
 
 
 @dataclass
 class Clock:
-    """Creates the log entries that change the roster, and estimates the remaining time.
+    """Manages the startup and round barriers, and estimates the remaining time.
 
     All `now` arguments are in seconds on the same monotonic clock.
     """
 
     membership: Membership
     _round: int | None = None
-    _opened_at: float | None = None  # the first round opens when the first trainer connects
+    _opened_at: float | None = None  # round start time; None until the first trainer connects
     _majority_since: float = math.inf
     # Recent (progress, time) samples.
     _history: deque[tuple[float, float]] = field(
@@ -48,7 +52,7 @@ class Clock:
         return self.membership.state
 
     def enrol(self, peer: PeerId, data_size: DataSize | None) -> log.Participant | None:
-        """Returns a log entry that adds a trainer to the roster or reinstates it, if needed."""
+        """Returns a log entry that registers or reinstates a trainer, or None if unchanged."""
         record = self.membership.peers[peer]
         may_enrol = record.may_enrol and record.role is Role.TRAINER
         if data_size is None or self.state.open_round is None or not may_enrol:
@@ -58,14 +62,14 @@ class Clock:
         return None if after == before else after
 
     def due_start(self) -> log.Started | None:
-        """Returns the entry that starts the rounds, once enough trainers have joined."""
+        """Returns the entry that releases the startup barrier once enough trainers have joined."""
         return None if self.state.may_merge or self._num_missing() else log.Started()
 
     def due_excuse(self, now: float) -> log.Participant | None:
-        """Returns an entry that excuses an absent participant, if the run has waited long enough.
+        """Returns an entry that excuses an offline participant whose timeout has expired.
 
-        A participant is excused after it has been absent for `stop.patience_s` while a majority of
-        the participants was connected.
+        The timeout is `stop.patience_s`. A quorum (a majority of the participants) must have been
+        connected for that whole period.
         """
         state = self.state
         patience_s = state.manifest.stop.patience_s
@@ -104,13 +108,13 @@ class Clock:
         )
 
     def absent_names(self) -> list[str]:
-        """Returns the awaited participants that are not connected."""
+        """Returns the names of the offline participants that block the current round."""
         return [participant.name for participant in filter(self._absence_of, self._awaited())]
 
     # ------------------------------------------------------------ Awaited participants
 
     def _num_missing(self) -> int:
-        """Returns the number of additional, unnamed trainers that the run needs before starting."""
+        """Returns how many more trainers must join before the run can start."""
         state = self.state
         if state.may_merge or state.is_stopping:
             return 0
@@ -177,7 +181,7 @@ class Clock:
         gains = []
         for (earlier, earlier_at), (later, later_at) in pairwise(self._history):
             gains.append((later_at - earlier_at, later - earlier))
-        usual = sorted(gains)[:-1]  # the longest interval may include a wait for an absent peer
+        usual = sorted(gains)[:-1]  # drop the longest interval, which may include a stall
         if not usual or self.state.is_stopping:
             return None
         elapsed_s = sum(duration_s for duration_s, _ in usual)

@@ -1,17 +1,19 @@
-"""Rolls a run back when its host cannot obtain the latest weights.
+"""Recovers from data loss on the host by rolling the run back to older weights.
 
-Weights are stored per fragment, a group of parameters that is synchronised as a unit. The host
-normally has all of them. It can be missing some if its disk is corrupt, or if it has recovered a
-newer run log from its peers.
+The host normally stores the latest version of every parameter group (fragment). A version can be
+missing after disk corruption, or after the host has caught up on the run's replicated log without
+the corresponding weights. The host then tries to download the missing weights from a peer. If that
+download times out, this module rolls the run back to the version on the host's disk.
 
-The host then tries to download the weights from a peer. After `rounds.rollback_timeout_s`, it rolls
-the run back to the weights that it has. Every `timing.MIN_BYTES_PER_S` bytes received extend this
-timeout by one second. A download at that minimum speed therefore never times out, while a slower
-one eventually does.
+The timeout is `rounds.rollback_timeout_s`, plus one second per `timing.MIN_BYTES_PER_S` bytes
+received. This enforces a minimum throughput, regardless of the model's size.
 
-There are two limitations. Corrupt data is detected only when a download completes, so each faulty
-peer can delay the rollback by about two minimum-speed downloads. Conversely, if a peer is
-unresponsive for as long as one such download, the host may roll back before it tries the next peer.
+Known limitations:
+
+- Checksums are verified only when a download completes, so each peer that serves corrupt data can
+  delay the rollback by about twice the duration of a download at the minimum throughput.
+- If a peer stalls for the duration of one such download, the host may roll back before it has tried
+  the next peer.
 
 This module performs no I/O.
 """
@@ -32,7 +34,7 @@ class Recovery:
     Attributes:
         membership: The run's peers and their liveness.
         lost_since: Maps each fragment that failed to download to the start time of its timeout.
-            Download progress moves that time forward.
+            The start time is advanced as bytes arrive, which extends the timeout.
     """
 
     membership: Membership
@@ -40,7 +42,7 @@ class Recovery:
     _progress_bytes: int = 0
 
     def effective(self, rollback: log.Rollback) -> log.Rollback | None:
-        """Returns the part of a rollback that has an effect, or None if it has none.
+        """Removes unchanged fragments from a rollback. Returns None if it is a no-op or invalid.
 
         In a synchronous run, a rollback must restore all fragments to the same completed round.
         """
@@ -65,13 +67,13 @@ class Recovery:
         return None if number is None else replace(rollback, round=number, keeps_progress=False)
 
     def due_rollback(self, now: float) -> log.Rollback | None:
-        """Returns a rollback to the host's weights after `rounds.rollback_timeout_s`."""
+        """Returns a rollback of the fragments whose downloads have timed out, or None."""
         state = self.membership.state
         held = self._held_weights()
         earned_s = self._take_progress_bytes() / timing.MIN_BYTES_PER_S
 
-        # The timeout does not run while no trainer is connected. Waiting then costs nothing, and an
-        # offline peer may have the weights.
+        # Reset the timeouts while nobody needs the weights. An offline peer may still reconnect
+        # and provide them.
         are_needed = state.is_stopping or bool(self.membership.present_trainers())
         earlier = self.lost_since if are_needed else {}
         # The host downloads only a few fragments at a time. Progress extends all timeouts, so that
@@ -86,12 +88,12 @@ class Recovery:
         return self._roll_back_to(fallbacks)
 
     def give_up(self) -> log.Rollback | None:
-        """Returns a rollback to the host's weights without waiting, or None if it has none."""
+        """Like `due_rollback`, but does not wait for the downloads to time out."""
         held = self._held_weights()
         return self._roll_back_to({fragment: held[fragment] for fragment in held if held[fragment]})
 
     def _held_weights(self) -> dict[FragmentId, Digest]:
-        """Returns the digest of the host's copy of each lost fragment, or `NO_DIGEST`."""
+        """Maps each lost fragment to the digest of the host's stale copy, or to `NO_DIGEST`."""
         host = self.membership.peers.get(self.membership.state.host)
         return dict(host.stuck_weights) if host is not None and host.is_live else {}
 

@@ -1,26 +1,24 @@
-"""Assigns the shards (ranges of rows) of a run's public dataset to its trainers.
+"""A work queue that leases the shards (row ranges) of a public dataset to trainers.
 
-This code runs in the service, the coordinator on the host. A shard's *reader* is the trainer
-assigned to it, and its *position* is the number of rows read so far.
+The host runs this logic so that trainers read disjoint data even as they join and leave. Each shard
+is leased to one trainer, its *reader*, which periodically reports its read offset (*position*).
 
-1. Each shard has one reader. Only that reader can change the shard's position, and only forwards.
-2. An assignment is written to the run log before it is sent to the reader. Positions are logged
-   with each assignment, when their reader leaves, and periodically. If the service restarts and
-   loses a position, the reader's next report restores it.
-3. A reader that needs a shard gets an abandoned shard and continues from its position. If there is
-   none, it gets the next new shard.
-4. A shard is abandoned if its reader is absent for `placement.adoption_timeout_s`, or has made no
-   progress for `STALLED_S`. Once all shards of an epoch have been assigned, the shards of absent
-   readers are abandoned immediately.
-5. Assignments are rate-limited per reader. A reader that reports false positions therefore cannot
-   flood the log or quickly use up a large dataset.
+- Only a shard's reader can advance the offset, and offsets never decrease.
+- Assignments are written ahead to the run's replicated log (`log.Dealt`). Offsets are checkpointed
+  there periodically, with each assignment, and when a reader leaves. If the host restarts and loses
+  an offset, the reader's next report restores it.
+- A lease expires if the reader is offline for `placement.adoption_timeout_s`, or makes no progress
+  for `STALLED_S`. Once all shards of an epoch are assigned, offline readers' leases expire
+  immediately.
+- Expired (*abandoned*) shards are reassigned before new shards, and resume from their last offset.
+- Assignments are rate-limited per reader, so false offsets cannot flood the log or quickly exhaust
+  a large dataset.
 
-The next epoch begins as soon as all shards have been assigned, so no trainer waits for the others
-to finish. If the run switches to a different dataset, assignment starts again from shard 0, and
-reports about the previous dataset are ignored.
+There is no barrier between epochs: the next one begins as soon as all shards are assigned. If the
+run switches datasets, assignment restarts from shard 0 and stale reports are ignored.
 
-The service also limits the number of log entries that each peer can cause. A trainer that reads
-more than 500 shards for a single delta reaches this limit, and then gets one shard every 25 s.
+The host also rate-limits log writes per peer. A trainer that reads more than 500 shards for a
+single delta is throttled to one shard every 25 s.
 
 This module performs no I/O.
 """
@@ -47,7 +45,7 @@ from decentra.protocol.shards import (
 SAVE_INTERVAL_S = timing.EXPIRY_S / 10
 STALLED_S = 3 * timing.EXPIRY_S  # longer than a download on a slow link, or an evaluation
 MIN_DEAL_INTERVAL_S = 0.8 * timing.TICK_S
-MAX_ROWS_PER_S = 5000.0  # more than the training throughput of a cluster node
+MAX_ROWS_PER_S = 5000.0  # rate limit per reader; above the throughput of a cluster node
 
 
 @dataclass
@@ -77,8 +75,8 @@ class ShardAssigner:
 
     membership: Membership
     started_at: float
-    _unsaved: dict[int, int] = field(default_factory=dict)  # positions that are not logged yet
-    _readers: dict[PeerId, _Reader] = field(default_factory=dict)  # since `started_at`
+    _unsaved: dict[int, int] = field(default_factory=dict)  # write buffer of offsets, by shard
+    _readers: dict[PeerId, _Reader] = field(default_factory=dict)  # seen since `started_at`
     _saved_at: float = 0.0
 
     @property
@@ -116,7 +114,7 @@ class ShardAssigner:
         return ShardGrant(report.dataset, tuple(positions))
 
     def due_save(self, now: float) -> log.Dealt | None:
-        """Returns an entry with the unsaved positions, if it is time to save them."""
+        """Returns a log entry that checkpoints the read offsets, or None if none is needed yet."""
         self._forget_readers(now)
         if self.state.is_over:
             return None
@@ -130,7 +128,7 @@ class ShardAssigner:
         return log.Dealt(tuple(shards))
 
     def on_entry(self, entry: log.Entry) -> None:
-        """Drops the unsaved positions that the log now contains."""
+        """Clears the buffered offsets that have been written to the log."""
         if not isinstance(entry, log.Dealt | log.Snapshot | log.Staged):
             return
         unfinished = self.state.shards.unfinished
