@@ -1,15 +1,13 @@
-"""Implements failover (`decentra host --take-over`): a new host continues from a peer's state.
+"""Implements host failover (`decentra host --take-over`) from a peer's state directory.
 
-The peer's directory is untrusted. Its log is verified against the run key, and its blobs against
-their digests. This module does not use the network; the new host later downloads any missing blobs
-from the running peers.
+The host records all updates in a signed, append-only log, which every peer replicates along with
+the weights. If the host's data is lost or stale, this module rebuilds the host's directory from a
+peer's replica. As in Raft, the new host starts a higher term, and peers follow the highest term.
+The term is stated in a certificate signed with the run key, the organiser's private key.
 
-Terms:
-- run key: the organiser's private key, which certifies each host.
-- log: the run's signed, append-only log of updates and membership changes.
-- snapshot: a log entry that contains the complete run state.
-- term: as in Raft, the tenure of one host process. Peers follow the highest term.
-- blob: a content-addressed file, such as an update or a weight checkpoint.
+The peer's directory is untrusted. Log entries are verified against the run key, and weight files
+(blobs) against their hashes. This module does not use the network; the new host later downloads any
+missing files from the running peers.
 """
 
 from __future__ import annotations
@@ -42,14 +40,13 @@ from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replic
 
 
 def take_over(run: RunDir, source: Path) -> None:
-    """Imports a peer's state into `run`, and issues a certificate that outranks earlier hosts.
+    """Imports a peer's state into `run`, and issues a host certificate with a higher term.
 
     Args:
         run: The run directory, which must contain the run key. It may be a backup, or the directory
             of a host that was replaced.
-        source: A peer's state directory, or a copy that the peer saved (see `storage.rescued`). The
-            peer may be running. If the host was restored from a backup and their histories have
-            diverged, the peer's history wins.
+        source: A peer's state directory, or a backup of one (see `storage.rescued`). The peer may
+            be running. If the logs in `run` and `source` have forked, `source` takes precedence.
 
     Raises:
         ConfigError: The run key or the peer's state is missing, or they belong to different runs.
@@ -73,7 +70,7 @@ def take_over(run: RunDir, source: Path) -> None:
         )
     trust = TrustChain(manifest.run_id(), run.run_key().public)
     peer_log = SignedLog(manifest, trust)
-    peer_log.extend(state.entries)  # before anything is written
+    peer_log.extend(state.entries)  # Verify the signatures before writing anything.
 
     Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
     with locked_dir(run.host, "a host is running in this folder; stop it first"):
@@ -85,12 +82,12 @@ def take_over(run: RunDir, source: Path) -> None:
             identity = service_identity(run, manifest, generation)
 
             news = host_log.verify(state.entries).entries
-            # A host that restarted from a backup has a later term, so none of the peer's entries
-            # count as new. The histories have forked if the host also lacks the peer's last update.
+            # Detect a fork. A host restarted from an old backup has a higher term, so `verify`
+            # ignores the peer's entries as stale, even though the host is missing some of them.
             is_fork = not news and not host_log.state.includes_commit(peer_log.state.last_commit)
             if is_fork:
-                # Running peers have switched to the restored host's history, so updates that
-                # `source` has not applied can no longer be downloaded.
+                # Truncate the peer's log to the updates that it has applied. The rest cannot be
+                # downloaded, because the running peers are on the other side of the fork.
                 state = state.without_unapplied_entries()
                 peer_log = SignedLog(manifest, trust)
                 peer_log.extend(state.entries)
@@ -99,7 +96,7 @@ def take_over(run: RunDir, source: Path) -> None:
                 checkpoints = _shared_checkpoints(run, host_log.state, peer_log.state)
                 _copy_state(peer, state, checkpoints, run, manifest)
             if (news or is_fork) and not peer_log.state.includes_commit(host_log.state.last_commit):
-                Folder(run.host).delete(EVALUATIONS_FILE)  # Its losses are for discarded weights.
+                Folder(run.host).delete(EVALUATIONS_FILE)  # The reported losses are now stale.
             if news:
                 store.append([entry.signed for entry in news], first=news[0].position.number)
             if is_fork:
@@ -112,11 +109,11 @@ def take_over(run: RunDir, source: Path) -> None:
 def _sign_new_term(
     peer_log: SignedLog, identity: ServiceIdentity, replaced: RunState
 ) -> tuple[bytes, ...]:
-    """Returns a snapshot that continues a peer's log and outranks the logs of all earlier hosts.
+    """Returns a signed log entry that starts a new term on top of `peer_log`.
 
-    Running peers hold the log of the host that was restored from a backup. Without a higher term,
-    the new host would adopt that log from the first peer that connects. Revocations from both logs
-    are retained.
+    The entry is a snapshot of the full run state, and keeps the revoked credentials of both
+    histories. It resolves a fork: running peers still hold the other history (`replaced`), and
+    without a higher term the new host would adopt that history from the first peer that connects.
     """
     certificate = identity.signed_certificate
     is_shorter = replaced.num_commits <= peer_log.state.num_commits
@@ -145,10 +142,10 @@ def _manifest_of(run: RunDir, peer: Folder) -> Manifest:
 
 
 def _shared_checkpoints(run: RunDir, old: RunState, new: RunState) -> tuple[RoundCheckpoint, ...]:
-    """Returns the host's checkpoints that remain valid in the peer's history (`new`)."""
+    """Returns the host's checkpoints that are still valid in the peer's history (`new`)."""
     try:
         saved = read_replica_state(Folder(run.host))
-    except IntegrityError:  # Not an error: a take-over is how a corrupt file is replaced.
+    except IntegrityError:  # Failover must also work if the host's state file is corrupt.
         return ()
     shared = []
     for checkpoint in saved.checkpoints if saved else ():

@@ -1,17 +1,12 @@
-"""Reports coverage: the fraction of each peer's training that was merged into the weights.
+"""Reports how much of each peer's training was merged into the model in a synchronous run.
 
-Coverage is defined for synchronous runs. It is below 100 % if a peer missed rounds, or if its
-deltas were clipped or incomplete. `status`, the web page, `join`, `pull` and the model card all
-display the result of `report_coverage`. This module performs no I/O.
+This fraction is called coverage. It is below 100 % if a peer missed rounds, or if its deltas were
+incomplete or were norm-clipped by the host. This module formats the numbers and warnings that
+`status`, `join`, `pull`, the web page and the model card display. It performs no I/O.
 
-Terms:
-    Slice: One peer's local steps for one round.
-    Training budget: The run's configured epochs and rounds. `decentra resume` adds another budget.
-    Counted steps: The number of steps that a peer declares, capped at a multiple of the median
-        across peers. The clipping threshold for its deltas is based on this number.
-
-Warnings may suggest commands. These contain the placeholder RUN_DIR for the organiser's directory,
-which `with_folder` fills in.
+Warnings may suggest an admin command, with the placeholder RUN_DIR for the run's directory.
+`with_folder` fills in the placeholder. In identifiers, a "slice" is one peer's local steps for one
+round.
 """
 
 from __future__ import annotations
@@ -31,8 +26,9 @@ from decentra.runtime.system import shell_command
 from decentra.runtime.units import format_rounds
 
 MIN_COVERAGE = 0.9  # Lower coverage triggers a warning.
-# Warn if less than this fraction of a peer's steps is counted. The clipping threshold is twice the
-# norm expected from the counted steps, so clipping has little effect above this fraction.
+# A peer's clipping threshold is twice the delta norm expected from its step count, and that count
+# is capped at a multiple of the median across peers. Warn if capped / declared steps is below this
+# ratio. Above it, the factor of two mostly makes up for the cap.
 MIN_COUNTED_FRACTION = 0.5
 LONG_SLICE_STEPS = 100  # Warn at this many local steps per round; see tests/bench/LOG.md.
 MAX_LISTED_PEERS = 16
@@ -46,7 +42,7 @@ class CoverageReport(TypedDict):
 
     coverage: dict[str, float]  # by peer name: the merged fraction of its training, from 0 to 1
     coverage_warnings: list[str]  # peers with low coverage, and what the organiser can do
-    unfinished: str  # a notice if the round is not the last one of the training budget
+    unfinished: str  # a notice if training had not finished by this round
 
 
 def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageReport:
@@ -80,7 +76,7 @@ def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageR
 def without_experts(
     report: CoverageReport, state: RunState, experts: Sequence[int]
 ) -> CoverageReport:
-    """Returns the report with coverage reduced to account for resetting `experts`."""
+    """Returns the report with coverage scaled down for MoE `experts` that were reset."""
     coverage = dict(report["coverage"])
     for share in state.shares():
         if share.name in coverage:
@@ -186,8 +182,8 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
     lines = [f"{lack}: {', and '.join(causes)}."]
     lacking = [number for number in owed if slices[number - 1] is None]
     delivered = [fraction for fraction in kept if fraction is not None]
-    # Honest peers are clipped occasionally, so clipped rounds are repeated only if clipping is
-    # heavy or the peer missed no round.
+    # Occasional clipping is normal. Suggest repeating clipped rounds only if clipping was heavy,
+    # or is the only cause of the low coverage.
     if not lacking or fmean(delivered or [1]) < MIN_COVERAGE:
         lines.append(_explain_cuts(state, participant))
         lacking = [number for number in owed if (slices[number - 1] or 0.0) < MIN_COVERAGE]
@@ -196,10 +192,10 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
 
 
 def _advise_to_train_again(state: RunState, name: str, lacking_rounds: Sequence[int]) -> str:
-    """Returns advice on how to repeat the rounds that are missing a peer's training.
+    """Suggests a command that repeats the rounds in which a peer's training was lost.
 
-    Rounds from before the last `resume` are ignored. Rolling back to one of them would discard the
-    later training budgets without repeating them.
+    `decentra resume` extends a finished run with more epochs. Rounds before the last `resume` are
+    ignored, because rolling back that far would also discard the extension.
     """
     first = next((number for number in lacking_rounds if number > state.resumed.num_rounds), None)
     if first is None:

@@ -1,9 +1,8 @@
-"""Selects the reported losses that apply to a run's weights, and warns of divergence.
+"""Filters out stale loss reports, and warns if training has diverged.
 
-Peers report their losses to the host as `PeerEvaluation` records. A record stops being relevant
-when it is too old, or when a rollback discards the round that it was measured on. In a synchronous
-run, held-out losses are also stored in the run's signed log, and the run selects one round as its
-result when it ends. This module performs no I/O.
+Peers report their training and validation losses to the host as `PeerEvaluation` records. Before
+displaying them, commands such as `status` and `pull` drop the records that are too old or that
+belong to rounds discarded by a rollback. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -36,9 +35,10 @@ def newest_of_each(evaluations: Iterable[PeerEvaluation]) -> list[PeerEvaluation
 def without_discarded(
     evaluations: Iterable[PeerEvaluation], state: RunState, num_rounds: int | None = None
 ) -> list[PeerEvaluation]:
-    """Returns the records measured on a round's weights or their ancestors.
+    """Returns the records up to round `num_rounds`, excluding rolled-back rounds.
 
-    Records from rounds that were discarded by a rollback are dropped.
+    As in git, the history is a tree: each rollback starts a new branch. A record is kept if it was
+    measured on the given round or on an ancestor of that round.
 
     Args:
         evaluations: Records from any branch. Each rollback starts a new branch.
@@ -54,11 +54,11 @@ def without_discarded(
 
 
 def current_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
-    """Returns the records whose held-out losses describe the run's weights.
+    """Returns each peer's current validation loss, given each peer's `newest` record.
 
-    In a synchronous run, the losses are taken from the log: from the result round once it is
-    chosen, and from each peer's newest validation until then. In an asynchronous run, the records
-    are the peers' latest reports, excluding stale ones.
+    An asynchronous run simply drops stale records. A synchronous run stores validation losses in
+    `state.scores`, and these override the reported values. The losses come from the round selected
+    as the final model or, until one is selected, from each peer's latest validation.
     """
     if state.manifest.is_sync:
         scored = [_with_score(item, state) for item in newest]

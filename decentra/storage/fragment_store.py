@@ -1,15 +1,15 @@
-"""Holds one fragment's committed weights in memory, and the files needed to rebuild them.
+"""Stores a peer's replica of the global model, one parameter group ("fragment") at a time.
 
-A fragment is a group of parameters that is synchronised as a unit. Its committed weights are its
-part of the global model: the result of applying all updates in the run log. All peers add the
-updates as dense fp32 tensors, so their weights are bit-identical.
+The current weights are held in memory. For crash recovery, the disk holds the last two checkpoints
+and every compressed update ("packet") since the older checkpoint. These files live in a
+`BlobStore`, a content-addressed store whose reference counts are called pins.
 
-The disk holds two checkpoints and every update since the older one. Updates are stored in
-compressed form, as packets. Each file is a blob, named by the digest (hash) of its contents and
-pinned (reference-counted) while it is needed.
+An update is "committed" once the host has appended it to the run log. The log also records the
+digest (hash) of the resulting weights. All peers apply updates as dense fp32 additions, so replicas
+are bit-identical and can be verified against that digest.
 
-A `FragmentStore` is immutable: a method that changes the weights returns a new store. To save
-memory, the new store may reuse the old store's tensor, which invalidates the old store. The methods
+`FragmentStore` is a frozen dataclass, and methods that change the weights return a new store. The
+tensor may be modified in place to save memory, so do not use the old store afterwards. The methods
 block, so call them from a worker thread.
 
 Shape suffixes: N is the number of elements in a fragment.
@@ -62,7 +62,7 @@ class StoreOptions:
     """How a store uses memory and disk.
 
     Attributes:
-        is_storage_peer: Whether to fsync every update.
+        is_storage_peer: Whether this peer is a durable replica, which fsyncs every update.
         saves_memory: Whether to drop the weights computed by `check`, so that `apply` has to
             recompute them.
         folder: If set, the weights are memory-mapped from a file in this folder. If None, they are
@@ -76,7 +76,7 @@ class StoreOptions:
 
 @dataclass(frozen=True, eq=False)
 class FragmentStore:
-    """One fragment's committed weights. Start with `empty`, then call `load` or `overwrite`.
+    """One fragment's weights. Start with `empty`, then call `load` or `overwrite`.
 
     Attributes:
         fragment: The fragment's tensor names and shapes.
@@ -86,7 +86,7 @@ class FragmentStore:
         values_N: The weights, fp32.
         digest: The digest of the weights according to the log. Empty if the weights are corrupt.
         entry: The number of the log entry that produced these weights.
-        checked: The newest result of `check`, which `apply` reuses.
+        checked: The cached result of `check`, which `apply` reuses.
         num_update_bytes: The size of the updates since the newest checkpoint.
     """
 
@@ -153,7 +153,7 @@ class FragmentStore:
         )
 
     def check(self, update: Digest, update_N: Tensor) -> CheckedUpdate:
-        """Computes the weights after an update without applying it.
+        """Dry-runs an update, and returns the resulting weights and their digest.
 
         Args:
             update: The digest of the update's packet.
@@ -185,8 +185,8 @@ class FragmentStore:
         """
         self.blobs.put(step.update, packet)
         if self.options.is_storage_peer:
-            # This may become the only copy: other peers may delete their weights once the host has
-            # applied the run's last update.
+            # The update must be durable, because this replica may become the only copy: other
+            # peers may delete their weights when the run ends.
             self.blobs.sync(step.update)
         self.blobs.pin(step.update)
 
@@ -223,7 +223,7 @@ class FragmentStore:
         return replace(self, values_N=self._place(values_N), checked=None)
 
     def take_checkpoint(self) -> FragmentStore:
-        """Writes a checkpoint of weights that were just verified, and deletes the oldest files.
+        """Writes a checkpoint and releases obsolete files. Call `verify` first.
 
         Raises:
             OSError: The disk is full. This store remains valid.

@@ -1,8 +1,9 @@
-"""Retains the files that the host needs to roll a synchronous run back to an earlier round.
+"""Protects the files that a rollback needs from garbage collection on the host.
 
-Any past round can be rebuilt from the initial weights and the updates listed in the run log, so no
-weights are copied. Instead, these files are pinned in the blob store. That store holds
-content-addressed files, and deletes a file when its last pin is released.
+To roll back a synchronous run, the host replays the updates from the initial weights up to the
+target round. These files live in a `BlobStore`, a content-addressed store with reference counting.
+To "pin" a file is to hold a reference to it. This module holds one reference to each update in the
+`RoundHistory`, and to the initial weights.
 """
 
 from __future__ import annotations
@@ -18,27 +19,27 @@ from decentra.storage.round_history import RoundHistory
 
 
 class KeptRounds:
-    """Pins the files that are needed to rebuild the rounds of a `RoundHistory`.
+    """Holds references to the files of every round in a `RoundHistory`.
 
     Args:
         blobs: The host's blob store.
-        history: The rounds in the host's log so far. `follow` extends the history.
+        history: The rounds completed so far. `follow` modifies this object in place.
     """
 
     def __init__(self, blobs: BlobStore, history: RoundHistory) -> None:
         self._blobs = blobs
         self.history = history
-        self._pinned_history: list[list[Digest]] = []  # for each round
+        self._pinned_history: list[list[Digest]] = []  # indexed by round number
         self._restored: list[Digest] = []
         self._pin_history()
 
     @contextmanager
     def restoring(self, index: RoundIndex) -> Iterator[None]:
-        """Pins the weights that the enclosed block rebuilds and stores for a rollback.
+        """Context manager that pins the inputs and outputs of a rollback's replay.
 
-        The weights stay pinned until the next `restoring` block succeeds. The checkpoints and
-        updates in `index` are pinned only during the block. Training continues meanwhile, and could
-        otherwise garbage-collect them.
+        Training continues during the replay and could garbage-collect the inputs (the checkpoints
+        and updates in `index`), so they are pinned until exit. On success, the rebuilt weights stay
+        pinned until the next successful replay.
         """
         digests = list(index.weights.values())
         self._blobs.pin(*digests, *index.digests)
@@ -51,7 +52,11 @@ class KeptRounds:
             self._blobs.pin(instead_of=released + index.digests)
 
     def follow(self, number: int, entry: log.Entry) -> None:
-        """Processes a new log entry, and unpins the updates of any rounds that it discards."""
+        """Pins the updates of a newly completed round, or unpins those of discarded rounds.
+
+        Call this for each new entry in the run log, the host's append-only record of updates and
+        rollbacks. `number` is the entry's sequence number.
+        """
         self.history.follow(number, entry)
         self._pin_history()
 

@@ -1,8 +1,8 @@
-"""Manages a command's output folder without overwriting the user's own files.
+"""Lets a command such as `decentra pull` replace its previous output without losing user files.
 
-The folder must be new, empty, or a previous output of the same command. The command records the
-files that it writes in `LIST_FILE`. When it runs again, it deletes only the listed files, and only
-if they have not been modified.
+Each output folder has an index, `LIST_FILE`, with the name, size and mtime of every generated file.
+A file that matches its index entry is safe to delete when the command runs again. Any other file
+was added or edited by the user, and is never deleted or overwritten.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SCRATCH_PREFIX = ".decentra-unfinished-"
 
 
 class _ListedFile(NamedTuple):
-    """A file's name, with the size and modification time that are used to detect changes."""
+    """An index entry: the relative path, size and mtime of a file."""
 
     name: str
     num_bytes: int
@@ -31,11 +31,11 @@ class _ListedFile(NamedTuple):
 
 
 class OutputFolder:
-    """The output folder of one command.
+    """An output folder that is new, empty, or was written by the same command.
 
     Args:
         root: The folder. It need not exist.
-        command: The command's name. One command never replaces the files of another.
+        command: The command's name, which is stored in the index to identify the folder's owner.
 
     Raises:
         ConfigError: `root` is a file, or a non-empty folder that this command did not write.
@@ -56,10 +56,10 @@ class OutputFolder:
 
     @contextmanager
     def replacing(self) -> Iterator[Path]:
-        """Yields an empty staging folder, whose files replace the previous output on exit.
+        """Yields a staging folder, and moves the staged files into `root` on success.
 
-        `root` is unchanged until the block exits, and stays unchanged if the block raises. The
-        parent of the staging folder is scratch space on the same disk.
+        The staged files replace the previous output. If the `with` block raises, `root` is left
+        unchanged. The caller may put temporary files in the staging folder's parent.
 
         Raises:
             ConfigError: A new file would overwrite one of the user's files.
@@ -73,7 +73,8 @@ class OutputFolder:
 
             new_files = _files_in(draft)
             self._check_free([file.name for file in new_files])
-            # Old and new files are both listed during the swap, so a crash leaves none unlisted.
+            # Index both old and new files first. Otherwise, a crash during the move would leave
+            # unindexed files, which would later be mistaken for user files.
             self._write_list(self._listed | new_files)
             self._delete_listed()
             for file in new_files:
@@ -83,13 +84,16 @@ class OutputFolder:
 
     @contextmanager
     def writing(self, names: Collection[str]) -> Iterator[None]:
-        """Deletes the previous output, and records the files that the block writes into `root`.
+        """Context manager for writing directly into `root`, without staging.
+
+        Deletes the previous output on entry, and indexes the new files on exit, even after an
+        error.
 
         Args:
             names: The files and folders in `root` that the block writes.
 
         Raises:
-            ConfigError: One of these names conflicts with a file of the user's. Nothing is deleted.
+            ConfigError: A path in `names` conflicts with a user file. Nothing is deleted.
         """
         self._check_free(names)
         self._delete_listed()
@@ -101,9 +105,10 @@ class OutputFolder:
             self._write_list(file for file in files if file.name.partition("/")[0] in names)
 
     def _check_free(self, names: Collection[str]) -> None:
-        """Raises ConfigError if a user's file equals, is a parent of, or is inside these paths.
+        """Raises ConfigError if writing the paths in `names` would clobber a user file.
 
-        The comparison is case-insensitive, like the default macOS file system.
+        File/directory conflicts, such as "a" and "a/b", also count. Paths are compared
+        case-insensitively, because the default macOS file system ignores case.
         """
         paths = {Path(name.casefold()) for name in names}
         folders: set[Path] = set()
@@ -121,11 +126,11 @@ class OutputFolder:
                 )
 
     def _delete_listed(self) -> None:
-        # Only files found in the folder are deleted, so a forged list cannot delete other files.
+        # Intersect with the actual files, to prevent path traversal through a tampered index.
         for file in _files_in(self.root) & self._listed:
             (self.root / file.name).unlink()
             for parent in Path(file.name).parents[:-1]:
-                with suppress(OSError):  # it is not empty
+                with suppress(OSError):  # the directory is not empty
                     (self.root / parent).rmdir()
 
     def _read_list(self) -> set[_ListedFile] | None:
@@ -138,17 +143,17 @@ class OutputFolder:
     def _write_list(self, files: Iterable[_ListedFile]) -> None:
         contents = {"command": self._command, "files": sorted(files)}
         Folder(self.root).replace(LIST_FILE, json.dumps(contents).encode())
-        (self.root / LIST_FILE).chmod(0o644)  # so that others can copy the folder
+        (self.root / LIST_FILE).chmod(0o644)  # so other users can copy the folder
 
 
 def _top_level_names(root: Path) -> list[str]:
-    """Lists a folder, without the scratch folders of running or killed commands."""
+    """Returns the entries of `root`, excluding temporary staging folders."""
     names = os.listdir(root) if root.is_dir() else []
     return [name for name in names if not name.startswith(SCRATCH_PREFIX)]
 
 
 def _files_in(root: Path) -> set[_ListedFile]:
-    """Returns the files at any depth. A symbolic link counts as a file and is not followed."""
+    """Lists the files under `root` recursively, without following symlinks."""
     files = set()
     pending = [root / name for name in _top_level_names(root) if name != LIST_FILE]
     while pending:

@@ -1,13 +1,12 @@
-"""The format of a peer's state file, which lets the peer resume after a restart.
+"""Defines the state file that a peer reads to recover after a crash or restart.
 
-Each peer keeps a replica of the global model. The state file lists the replica's files and holds
-the most recent part of the run log.
+The host records every update in a signed, append-only log. Each peer replicates this log, and
+applies the updates to its replica of the global model. The model is split into fragments, which are
+groups of parameters that are updated as a unit.
 
-Terms:
-- log: the run's signed, append-only log of updates and membership changes.
-- snapshot: a log entry that contains the complete run state.
-- fragment: a group of parameters that is synchronised as a unit.
-- blob: a file named by the digest (hash) of its contents.
+The state file holds the tail of the log, an index of the weight files on disk, and the queue of
+pending work. The tail starts at a snapshot, a log entry with the complete run state. Weight files
+are content-addressed: each is named by its digest (hash).
 """
 
 from __future__ import annotations
@@ -31,16 +30,15 @@ _FIRST_LINE = re.compile(rb"decentra state ([0-9]{1,9})\n")
 
 @dataclass(frozen=True)
 class PendingChange:
-    """A logged change to one fragment that this peer has not applied yet.
+    """A queued task for one fragment: apply an update, or download the full weights.
 
     The field names are part of the state file's format.
 
     Attributes:
-        fragment_state: The fragment's state after the change.
-        own_delta: This peer's latest merged delta for the fragment, as of this change.
-        update: The digest of the update to apply. If it is None, the full weights are fetched.
-        is_stored: Whether the update is on this peer's disk. After a power cut, this may be the
-            only surviving copy.
+        fragment_state: The fragment's metadata (such as its weight digest) after this task.
+        own_delta: Identifies the last delta from this peer that the resulting weights include.
+        update: The digest of the update to apply, or None to download the full weights.
+        is_stored: Whether the update has already been saved to this peer's disk.
     """
 
     fragment_state: log.FragmentState
@@ -54,7 +52,7 @@ class PendingChange:
 
     @property
     def digest(self) -> Digest:
-        """The digest of the blob that this change needs."""
+        """The digest of the file to fetch: the update, or else the full weights."""
         return self.update or self.fragment_state.weights
 
 
@@ -65,7 +63,7 @@ class ReplicaState:
     Attributes:
         entries: The newest snapshot of the log and the entries after it, with their signatures.
         files: The stored checkpoints and updates of each fragment.
-        pending: The changes that were received but not applied.
+        pending: The tasks that remain before the weights catch up with the log.
         recent_rounds: The recent rounds that a rollback can restore.
         checkpoints: The full-model checkpoints. Only the host keeps these.
     """
@@ -77,17 +75,17 @@ class ReplicaState:
     checkpoints: tuple[RoundCheckpoint, ...] = ()
 
     def for_new_host(self, *, is_sync: bool) -> ReplicaState:
-        """Returns the parts of the state that a new host can safely adopt during a failover.
+        """Returns the state without the fields that a new host cannot verify during failover.
 
-        Only the log entries are signed, so a malicious peer could use other fields to inject
-        weights. `recent_rounds` is kept in a synchronous run, where it can be verified against the
-        weight digests in the log.
+        A new host starts from a peer's state file. Only the log entries are signed, so a malicious
+        peer could inject weights through unverified fields. `recent_rounds` is kept only in a
+        synchronous run, whose log has a weight digest for every round.
         """
         recent_rounds = self.recent_rounds if is_sync else ()
         return ReplicaState(self.entries, self.files, recent_rounds=recent_rounds)
 
     def without_unapplied_entries(self) -> ReplicaState:
-        """Returns the state with the log truncated before the first unapplied entry.
+        """Returns the state with the log truncated to the last entry reflected in `files`.
 
         The snapshot is always retained, even if its weights are missing.
         """

@@ -1,9 +1,11 @@
-"""Saves rescue copies of a peer's weights, so that training progress can be recovered.
+"""Backs up a peer's state before the peer discards rounds that the host has lost.
 
-A host that is restored from a backup loses its latest rounds. A peer that has those rounds saves a
-copy of its state before it follows the restored host. Each copy is a complete state directory, so
-`decentra pull` and `decentra host --take-over` accept it. Checkpoint and update files (blobs) are
-hard-linked where the file system allows it. All functions block.
+A host that is restored from an old backup is behind its peers, and the peers must revert to the
+host's older weights. To avoid losing the newer rounds, a peer first saves a "rescued copy" of its
+state directory. The user can export that copy with `decentra pull`, or continue the run from it
+with `decentra host --take-over`.
+
+Checkpoint and update files (blobs) are hard-linked where possible. All I/O is blocking.
 """
 
 from __future__ import annotations
@@ -29,30 +31,30 @@ _DRAFT_DIR = "draft"
 
 @dataclass(frozen=True)
 class RescuedCopy:
-    """Identifies a copy by its round number and the id of its last committed update."""
+    """The metadata of a backup: its round number and the id of its last update."""
 
     num_rounds: Count
     commit: CommitId
 
     @property
     def path(self) -> Path:
-        """The folder of the copy, relative to the peer's state directory."""
+        """The backup's folder, relative to the peer's state directory."""
         return rescued_path(self.num_rounds)
 
 
 def rescued_path(num_rounds: int) -> Path:
-    """Returns the folder of a round's copy, relative to the peer's state directory."""
+    """Returns the folder of a round's backup, relative to the peer's state directory."""
     return Path(RESCUED_DIR, f"round-{num_rounds}")
 
 
 @dataclass(frozen=True)
 class RescuedCopies:
-    """The copies in one peer's state directory.
+    """Lists, creates and deletes the backups in a peer's state directory.
 
     Attributes:
         root: The state directory.
         blob_folder: The subdirectory with the checkpoints and updates.
-        run_files: The files and subdirectories that describe the run. Each copy includes them.
+        run_files: The run's metadata files and subdirectories, which every backup includes.
     """
 
     root: Path
@@ -60,7 +62,7 @@ class RescuedCopies:
     run_files: tuple[str, ...]
 
     def find(self) -> list[RescuedCopy]:
-        """Returns the complete copies. A user may delete any of them at any time."""
+        """Scans the disk for complete backups, since the user may have deleted some."""
         copies = []
         for file in self.root.glob(f"{RESCUED_DIR}/round-*/{_DESCRIPTION_FILE}"):
             with suppress(OSError, RejectedPayload):
@@ -68,10 +70,10 @@ class RescuedCopies:
         return copies
 
     def add(self, copy: RescuedCopy, files: dict[str, bytes], digests: Iterable[str]) -> None:
-        """Writes a copy atomically, replacing any existing copy of the same round.
+        """Writes a backup atomically, replacing any existing backup of the same round.
 
         Args:
-            copy: The description of the copy.
+            copy: The backup's metadata.
             files: The contents of additional small files, by name.
             digests: The blobs to include. Missing ones are skipped.
 
@@ -94,12 +96,12 @@ class RescuedCopies:
         sync_dir(draft.parent)
 
     def delete(self, copy: RescuedCopy) -> None:
-        """Deletes a copy, if it exists."""
+        """Deletes a backup, if it exists."""
         shutil.rmtree(self.root / copy.path, ignore_errors=True)
 
 
 def _link_or_copy(source: str | Path, target: str | Path) -> None:
-    """Links or copies a file. A link is safe because a peer never modifies a file in place."""
+    """Hard-links a file, or copies it if that fails. Peers never modify files in place."""
     try:
         os.link(source, target)
     except OSError as error:

@@ -1,8 +1,8 @@
-"""Tracks the updates that are needed to rebuild each completed round of a synchronous run.
+"""Indexes a synchronous run's updates by round, so that the host can replay them for a rollback.
 
-The host uses this history for rollbacks. It is derived from the run log, the append-only record of
-all updates. Each round has one update per fragment (a group of parameters that is synchronised as a
-unit). Updates and weights are identified by their digests (hashes).
+The weights of round n are the initial weights plus the updates of rounds 1 to n. Each round has one
+update per parameter group (a "fragment"). The index is built from the run log, the host's
+append-only record of updates and rollbacks. It holds only digests (hashes), not tensors.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ class _HistoricRound:
 
 
 class RoundHistory:
-    """The rounds that can be rebuilt by applying logged updates to the initial weights.
+    """An in-memory index of the updates of rounds 1 to n.
 
-    The history stops when the updates exceed `rounds.history_bytes`, or at a gap in the log, such
-    as after a failover to a new host. For an asynchronous run, it contains only round 0.
+    The index stops growing when the total update size would exceed the `rounds.history_bytes`
+    setting, or when the log skips a round, as it may after failover to a new host. For an
+    asynchronous run, the index contains only round 0.
     """
 
     def __init__(self, manifest: Manifest) -> None:
@@ -46,13 +47,15 @@ class RoundHistory:
         return range(len(self._rounds))
 
     def follow(self, number: int, entry: log.Entry) -> None:
-        """Updates the history with the next log entry, whose number is `number`."""
+        """Applies log entry `number`: a commit appends a round, and a rollback truncates."""
         match entry:
             case log.Commit() if entry.round == len(self._rounds):
                 self._append(number, entry.updates)
             case log.Rollback() if entry.round is not None:
                 del self._rounds[entry.round + 1 :]
-            case log.Snapshot():  # After a host restart, the rounds may be fewer or different.
+            case log.Snapshot():
+                # A snapshot holds the full run state, which may have diverged from this index
+                # after a host restart. Keep only the common prefix of rounds.
                 del self._rounds[len(entry.closed_rounds) + 1 :]
                 for closed in reversed(entry.closed_rounds[: len(self._rounds) - 1]):
                     if closed.weights == log.digest_of_all(self._rounds[-1].weights):
@@ -60,7 +63,7 @@ class RoundHistory:
                     self._rounds.pop()
 
     def files_of(self, number: int) -> list[Digest]:
-        """Returns the files that round `number` needs in addition to those of earlier rounds."""
+        """Returns the digests of a round's updates, or of the initial weights for round 0."""
         if number == 0:
             return list(self._manifest.initial_checkpoint.values())
         return [step.update for step in self._rounds[number].steps.values()]

@@ -1,10 +1,11 @@
-"""Stores the deltas for the current round of a synchronous run on the host's disk.
+"""Persists uploaded deltas on the host, so that a synchronous round survives a host restart.
 
-A slice is one trainer's contribution to one round. It has one delta per fragment (a group of
-parameters that is synchronised as a unit), and each delta is serialised and compressed as a packet.
-The packets go into a separate content-addressed blob store, because any peer can download from the
-main one. Each trainer has an index file that lists its packets: a checksum line followed by JSON.
-All functions block.
+In each round, a trainer uploads one compressed delta (a "packet") per parameter group (a
+"fragment"). The code calls the complete upload a "slice".
+
+Packets are kept in a private content-addressed store, because the host's main store is readable by
+all peers. Each trainer has an index file that lists its packets: a checksum line followed by JSON.
+All I/O is blocking.
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ class StoredDelta:
 
 @dataclass(frozen=True)
 class StoredSlice:
-    """A slice whose deltas have been received for all fragments.
+    """The contents of an index file: one trainer's complete upload for a round.
 
     Attributes:
         peer: The trainer that sent the slice.
         data_size: The dataset size that the trainer had declared for this slice.
-        position: The position of the run log when the slice arrived.
+        position: The position of the latest entry in the host's append-only log at upload time.
         deltas: One delta per fragment.
     """
 
@@ -48,7 +49,7 @@ class StoredSlice:
 
 
 def write_packets(blobs: BlobStore, packets: Sequence[bytes]) -> list[Digest]:
-    """Stores packets without syncing them, and returns their digests.
+    """Writes packets without fsync, and returns their digests (hashes).
 
     Raises:
         OSError: The disk is full.
@@ -65,7 +66,7 @@ def read_packets(blobs: BlobStore, deltas: Sequence[StoredDelta]) -> list[bytes 
 
 
 def write_slice(folder: Folder, blobs: BlobStore, name: str, stored: StoredSlice) -> None:
-    """Durably stores the slice of the trainer `name`, replacing its previous slice.
+    """Fsyncs the packets, then atomically replaces the index file of trainer `name`.
 
     Raises:
         OSError: The disk is full.

@@ -1,10 +1,11 @@
-"""Finds the newest weights stored in the directory of a host or a peer.
+"""Finds the latest recoverable weights in the state directory of a host or a peer.
 
-Weights are stored per fragment (a group of parameters that is synchronised as a unit), as a
-checkpoint plus later updates. The directory's state file lists these files, but may lag behind the
-run log, the signed record of all updates.
+Each parameter group (a "fragment") is stored as a checkpoint plus later updates. The directory's
+state file indexes these files, but the index can be stale after a crash. This module rolls the
+index forward using the run log, the signed, append-only record of all updates, as in write-ahead
+log recovery.
 
-This module never writes to the directory, so it is safe to use on a backup or a running peer.
+This module performs no writes, so it is safe to use on a backup or a running peer.
 """
 
 from __future__ import annotations
@@ -24,23 +25,22 @@ def newest_on_disk(
     entries: Mapping[int, log.Entry],
     has_blob: Callable[[Digest], bool],
 ) -> tuple[FragmentFiles, log.FragmentState]:
-    """Finds the newest weights of a fragment that can be rebuilt from disk.
+    """Extends a fragment's file index with later updates that are on disk.
 
-    If a process was killed, its directory may contain more updates than the state file lists, but
-    fewer than the log does.
+    Stops at the first missing update, gap in the log, or rollback of the fragment.
 
     Args:
         files: The fragment's files according to the state file.
-        newest: The fragment's newest state in the log.
+        newest: The fragment's latest metadata in the log, such as its round and weight digest.
         entries: The recent, verified log entries, by number.
         has_blob: Returns whether an update is on disk.
 
     Returns:
-        `files` extended with the additional updates, and the fragment state after those updates.
-        The token counts are always copied from `newest`, even if some updates are missing.
+        The extended index, and a copy of `newest` rewound to the last recoverable update. The
+        training token counters in that copy are not rewound.
 
     Raises:
-        IntegrityError: The files contradict the entries.
+        IntegrityError: The indexed weights do not appear in `entries`.
     """
     if files.newest_weights == newest.weights:
         return files, newest
