@@ -79,7 +79,10 @@ def min_share(manifest: Manifest) -> int:
 
 
 def expected_share(manifest: Manifest) -> int:
-    """Returns the number of experts per peer, including any that would otherwise be untrained."""
+    """Returns the number of experts that a peer is expected to train.
+
+    Unless experts are assigned permanently, peers take on extra experts until all are covered.
+    """
     if manifest.placement.has_fixed_shares:
         return manifest.experts_per_peer
     return max(manifest.experts_per_peer, min_share(manifest))

@@ -1,11 +1,15 @@
-"""Estimates a run's memory, disk, network traffic and time, and derives its round interval.
+"""An analytical cost model for a run: memory, disk space, network traffic and time per round.
 
-All estimates are computed from the manifest, the run's immutable configuration.
-`tests/bench/LOG.md` compares them with measurements.
+The estimates are used to check whether a run fits a machine, to warn the organiser about
+bottlenecks, and to choose the default round interval. They are computed from the run's
+configuration (the manifest), without loading the model. `tests/bench/LOG.md` compares them with
+measurements.
+
+A peer consists of a training process and a networking process, called the sidecar. The sidecar
+holds its own copy of the global model. In a mixture of experts (MoE), a peer may train only a
+subset of the experts, called its share, and keep the other experts frozen.
 
 Terms:
-    Share: The subset of MoE experts that a peer trains.
-    Sidecar: The networking process next to the trainer. It holds a copy of the global model.
     Fragment: A group of parameters that is synchronised as a unit.
     Reducer: The peer or host that aggregates a fragment's deltas into an update.
     Codec: A compression scheme for deltas and updates, either dense (quantized) or sparse (top-k).
@@ -44,7 +48,7 @@ BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # Includes quantizati
 SPARSE_SHARE = 0.85  # Typical size of a sparse delta as a fraction of its maximum size.
 HOUR_S = 3600.0
 ANY_EXPERT = expert_module(0)
-USUAL_NUM_PEERS = 4  # Default number of peers in pretraining, and default number of expert shares.
+USUAL_NUM_PEERS = 4  # Default peer count for pretraining and for dividing up the experts.
 MIN_ROUND_S = 0.1  # Messaging overhead per round, regardless of model size.
 NOTABLE_DELAY_S = 1.0  # Extra time per round that triggers a warning.
 # Full fine-tuning of a model with at least this hidden size triggers a warning if the learning rate
@@ -208,8 +212,8 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
 
     trainer_bytes = FLOAT_BYTES * TRAINER_COPIES * num_trained
     if manifest.is_adapter:
-        # Each dense LoRA B matrix has an A matrix of similar size. The B matrices of other peers'
-        # experts do not have gradients.
+        # Add the LoRA matrices that need no gradients or optimizer state: the A matrices of dense
+        # layers (about as large as their B matrices), and the B matrices of other peers' experts.
         trainer_bytes += FLOAT_BYTES * (size.trainable_dense + num_of_others)
     trainer_bytes /= workload.num_shards
     if workload.is_replicated:  # DDP allocates buckets for all potentially trainable parameters.
@@ -288,7 +292,10 @@ def frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
 
 
 def is_large(size: ModelSize) -> bool:
-    """Returns whether other peers' experts may be memory-mapped. Mirrors `Layout.is_large`."""
+    """Returns whether the model is large enough to memory-map the experts of other peers.
+
+    This must match `Layout.is_large`.
+    """
     return size.trainable_dense + size.trainable_experts > LARGE_MODEL_ELEMENTS
 
 
@@ -374,10 +381,9 @@ def _update_over_delta(manifest: Manifest, module: ModuleId) -> float:
 def up_bytes_per_round(manifest: Manifest) -> float:
     """Estimates the maximum bytes that a peer uploads per round when it also acts as a reducer.
 
-    For parameters that all peers train, each peer uploads its delta. It also reduces a part of
-    them and sends the result to every other peer, which adds about the size of one update. If only
-    one peer trains an expert, that peer is the expert's reducer. It uploads no delta, but sends the
-    update to all other peers.
+    Parameters that all peers train cost about one delta plus one update, as in a reduce-scatter
+    followed by an all-gather. An expert with a single owner costs no delta, because the owner is
+    also its reducer. The owner instead uploads one copy of the update per recipient.
     """
     size = manifest.model.size
     share = manifest.experts_per_peer / manifest.model.num_experts
@@ -494,8 +500,8 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     Disk estimates exclude a base model in the Hugging Face Hub cache. `up_mb_per_hour` is only
     present if rounds have a minimum interval, and traffic totals are only present for sync runs.
     `first_download_bytes` applies to a peer that joins before round 1, and `late_download_bytes`
-    is the maximum for a peer that joins later. Memory estimates include other peers' experts. A
-    machine without enough memory for those weights writes them to disk in every round instead.
+    is the maximum for a peer that joins later. Memory estimates include the experts that the peer
+    does not train. With less memory, those experts are memory-mapped and rewritten in every round.
     """
     workload = workload or default_workload(manifest)
     size = manifest.model.size
@@ -559,7 +565,7 @@ def num_turns(manifest: Manifest) -> float:
 
 
 def host_bytes_per_interval(manifest: Manifest) -> float:
-    """Returns the bytes that an async run's host uploads until every peer has sent one delta.
+    """Returns the host's upload volume over `num_turns` rounds of an async run, in bytes.
 
     With many peers, only a subset contributes to each round (partial participation), but every
     round's update is sent to all peers.
@@ -610,7 +616,7 @@ def host_core_s(manifest: Manifest) -> float:
 
 
 def host_round_s(manifest: Manifest) -> float:
-    """Returns the host's upload time in seconds for the period in which each peer sends a delta."""
+    """Returns the seconds that the host needs to upload `host_bytes_per_interval`."""
     return host_bytes_per_interval(manifest) / bytes_per_s(manifest.rounds.host_uplink)
 
 
@@ -663,8 +669,8 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
         return manifest
     up_bytes_per_s = bytes_per_s(rounds.up)
     min_interval_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
-    # The straggler timeout must cover the last round. Unless `codec.error_decay` is set, that round
-    # uses a dense codec, so its deltas are larger.
+    # The straggler timeout must allow for the slowest upload. Unless `codec.error_decay` is set,
+    # that is the last round, which uses a dense codec to flush the error-feedback residual.
     with_dense_codec = manifest.model_copy(update={"codec": CodecSpec(name=DENSE_CODEC)})
     last_round_bytes = up_bytes_per_round(with_log_sizes(with_dense_codec, layout))
     longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))

@@ -1,11 +1,12 @@
-"""Records the losses that trainers report, using bounded space regardless of the run's length.
+"""Stores each peer's loss curve on the host, for status reports and plots.
 
-Each trainer (a peer that trains) periodically sends its losses and step counts, called counters, to
-the host. The host samples them into one curve per peer, and downsamples long curves.
+Peers that train (trainers) periodically report their latest losses and step counts, which the code
+calls counters. A background task on the host polls these reports and appends new values to one time
+series per peer, in memory and in a file. Long series are downsampled, so storage stays bounded. If
+the run is rolled back to earlier weights, the points of the undone rounds are deleted.
 
-These records are only for monitoring. They are separate from the run log, the signed record of all
-updates. In a synchronous run they are only plotted, and the validation losses that select the final
-model come from the run log.
+A synchronous run does not use these records to select its final model. That selection uses the
+validation losses in the run's signed history.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from decentra.storage.evaluations import EVALUATIONS_FILE, encode_evaluations, r
 from decentra.storage.files import Folder
 
 SAMPLE_INTERVAL_S = 0.5  # trainers evaluate at most once a second
-MAX_PEERS = 64  # beyond this, a new trainer is recorded only by replacing a disconnected one
+MAX_PEERS = 64  # at this limit, a new trainer's curve evicts an offline trainer's curve
 MAX_POINTS_PER_PEER = 256
-TRAINING_GAP = 0.02  # minimum gap between training records, as a fraction of the rounds so far
+TRAINING_GAP = 0.02  # training metrics are recorded when the round number has grown by 2 %
 
 
 class EvaluationLog:
@@ -63,7 +64,7 @@ class EvaluationLog:
             self._add(evaluation)
 
     def read(self) -> list[PeerEvaluation]:
-        """Returns the evaluations of all non-revoked peers, in chronological order per peer."""
+        """Returns all evaluations, oldest first per peer, omitting revoked (banned) peers."""
         self._follow_rollbacks()
         evaluations = []
         for curve in self._valid_curves():
@@ -135,10 +136,10 @@ class EvaluationLog:
         return None
 
     def _with_base_loss(self, stats: TrainingStats) -> TrainingStats:
-        """Fills in a missing base-model loss on general text with the median over the peers.
+        """Imputes a peer's missing baseline for the forgetting metric.
 
-        To measure forgetting, all peers evaluate the same general-domain text. A peer that joined
-        late may not have evaluated the base model on it, but can use the other peers' values.
+        The baseline is the base model's loss on a general-domain text that all peers use. A peer
+        that joined late may not have measured it, so the median over the peers is used instead.
         """
         reported = [curve[-1].stats.initial_general_loss for curve in self._valid_curves()]
         known = [loss for loss in reported if loss is not None]

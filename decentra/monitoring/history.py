@@ -1,11 +1,14 @@
-"""Computes token counts, round counts and rollbacks from a run's log.
+"""Computes the statistics for `decentra history` by replaying the run log.
 
-This module performs no I/O.
+The run log is an append-only event log, signed by the host, that records every model update and
+membership change. This module derives token counts, round counts and the list of rollbacks from it.
+It also locates the point just before a peer's first contribution, so that the run can be rolled
+back to that point. It performs no I/O.
 
 Terms:
-- log: the run's signed, append-only record of updates and membership changes.
 - fragment: a group of parameters that is synchronised as a unit.
 - commit: a log entry that updates one or more fragments. Its senders are the contributing peers.
+- rollback: a log entry that restores earlier weights.
 - snapshot: a log entry with the run's full state, which summarises all earlier entries.
 - dense parameters: the parameters outside the experts and routers of a mixture of experts.
 """
@@ -34,7 +37,7 @@ class CommitRecord:
         number: The commit's position among all commits, starting at 1.
         num_fragments: The number of fragments that the commit updated.
         num_tokens: The number of tokens that the dense parameters were trained on. If the commit
-            updates no dense parameters, its contribution to the run's total token count.
+            updates no dense parameters, this is the number it adds to the run's total instead.
         num_bytes: The total size of the commit's updates.
         num_peers: The number of peers that contributed a delta.
     """
@@ -146,7 +149,7 @@ def _replay(entries: Iterable[log.NumberedEntry]) -> Iterator[_ReplayStep]:
     for logged in entries:
         changed = log.fragment_states_after(states, logged.number, logged.entry)
         if isinstance(logged.entry, log.Snapshot):
-            # After a recovery, the entries before a snapshot may be missing.
+            # The log may have a gap before a snapshot, so take all state from the snapshot.
             changed = {state.fragment: state for state in logged.entry.fragment_states}
         states |= changed
         num_rounds = log.num_rounds(states.values())
@@ -176,7 +179,7 @@ def without_undone_rounds(entries: Iterable[log.NumberedEntry]) -> list[log.Numb
 
 
 def last_before(entries: Sequence[log.NumberedEntry], peer: str) -> int:
-    """Returns the last point in the log before a peer's first delta.
+    """Returns the latest rollback target that excludes all of a peer's deltas.
 
     The result is a round number in a synchronous run, and an entry number otherwise.
 
@@ -202,7 +205,7 @@ def _has_closed_round(logged: log.NumberedEntry) -> bool:
 
 
 def _keys_of(entries: Sequence[log.NumberedEntry], name_or_id: str) -> set[str]:
-    """Returns the ids of a peer. After `invite --replace`, one name can have several ids."""
+    """Returns all ids of a peer. A peer has several if `invite --replace` reassigned its name."""
     names: dict[PeerId, str] = {}
     for logged in entries:
         if isinstance(logged.entry, log.Snapshot):
@@ -250,8 +253,8 @@ def _entry_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -
 def rollback_records(entries: Iterable[log.NumberedEntry]) -> list[RollbackRecord]:
     """Returns a record for each rollback, oldest first.
 
-    Weights that do not appear earlier in the log, for example after a host was restored from a
-    backup, are attributed to the latest round.
+    The target round is found by looking up the hash of the restored weights. If the hash is new,
+    for example because the host was restored from a backup, the latest round is reported.
     """
     records = []
     rounds_before = 0
@@ -276,7 +279,8 @@ def rollback_records(entries: Iterable[log.NumberedEntry]) -> list[RollbackRecor
 
 
 def _round_of(state: log.FragmentState, num_rounds: int) -> int:
-    # The run's round is the minimum over its dense fragments, so a fragment can be ahead of it.
+    # A round is complete once all dense fragments are updated, so one of them can have received
+    # more updates than `num_rounds`.
     if module_of_fragment(state.fragment) == DENSE:
         return max(state.num_updates, num_rounds)
     return max(min(1, state.num_updates), num_rounds)

@@ -1,27 +1,28 @@
-"""Clips deltas to bound each peer's influence on the outer step of an async run.
+"""Robust aggregation for asynchronous runs: limits how far one peer can move the shared model.
 
-Clipping runs separately for each fragment (a group of parameters that is synchronised as a unit).
-Within a fragment of experts, each expert is a separate *part*. Any other fragment is a single part.
-A trainer is a peer that sends deltas.
+Each round's update is a weighted average of the peers' deltas. Peers report their own token counts,
+which serve as the weights, so a faulty or malicious peer could dominate the average. Before each
+outer step, `Clipper` compares every delta with the median over all trainers (peers that train):
 
-A delta's *influence* is its aggregation weight times its norm, both relative to the median trainer.
-The weight starts as the token count that the peer reports, capped at `outer.max_weight` times the
-median. The weight is then reduced until the influence is at most
+1. The token count is capped at `outer.max_weight` times the median count.
+2. If the round has several deltas, each L2 norm is clipped to 1.5 times the median norm.
+3. The weight is lowered until the delta's *influence*, defined as
+   (weight / median token count) * (norm / median norm), is at most
 
-    2      if the delta is about as similar to the other deltas as they are to each other,
-    1      if the delta is uncorrelated with the other deltas,
-    1 / 2  if the delta points against the other deltas.
+       2      if the delta is about as similar to the other deltas as they are to each other,
+       1      if the delta is uncorrelated with the other deltas,
+       1 / 2  if the delta is negatively correlated with the other deltas.
 
-Bounding the weight and the norm separately is not enough, because a delta with twice the weight and
-twice the norm outweighs three honest peers. If a round has several deltas, any delta whose norm
-exceeds 1.5 times the median is scaled down first. Lowering its weight alone would not be enough:
-the other deltas would keep almost their full normalized weights, and its contribution on top of
-theirs would make the step overshoot.
+Step 3 is needed because weight and norm multiply: a delta with twice the weight and 1.5 times the
+norm would count as much as three honest deltas. No delta is rejected, so an honest peer with
+unusual data still contributes. With fewer than three trainers there is no meaningful median norm,
+and steps 2 and 3 are skipped. `protocol.limits` still bounds the norm of the update.
 
-Deltas are down-weighted rather than rejected, so an honest peer with unusual data still
-contributes. The median requires three trainers. With fewer, only the limit on the update's
-magnitude applies (`protocol.limits`). Sync runs use the `slices` module instead. This module is
-deterministic and performs no I/O. tests/bench/LOG.md records the clipping experiments.
+Each fragment (a group of parameters that is synchronised as a unit) is clipped separately. A *part*
+is one MoE expert within a fragment, or the entire fragment if it has no experts.
+
+Synchronous runs use the `slices` module instead. This module is deterministic and performs no I/O.
+tests/bench/LOG.md records the clipping experiments.
 
 Shapes: N elements per fragment, n elements per part (see `Fragment.parts`), T tensors per part,
 P peers.
@@ -70,7 +71,7 @@ class WeightedDelta:
         fractions: The scale factor that clipping applies to each part. Defaults to 1.
         is_clipped: Whether clipping substantially reduced the delta's contribution.
         packet: The encoded delta as received from the peer.
-        age: The number of rounds since the peer's previous delta. See `Clipper.record_round`.
+        age: The delta's staleness, measured in rounds since the peer's previous delta.
     """
 
     delta: DecodedPacket
@@ -96,9 +97,9 @@ class ClippedDeltas:
 
     Attributes:
         deltas: The clipped deltas, keyed by sender.
-        step_fraction: The scale factor for the outer step. It is below 1 if all deltas in the
-            round have excessive norms. Aggregation weights are normalized, so lowering them has
-            no effect in that case.
+        step_fraction: The scale factor for the outer step, below 1 if all deltas have excessive
+            norms. Lowering all weights would not shrink the step, because the weights are
+            normalized to sum to 1.
     """
 
     deltas: dict[PeerId, WeightedDelta]
@@ -299,7 +300,7 @@ class Clipper:
     def _measure(
         self, deltas: Mapping[PeerId, WeightedDelta]
     ) -> tuple[dict[PeerId, list[_Measured]], Tensor]:
-        """Returns per-part statistics of each delta and the sum of the unit deltas, fp32 [N]."""
+        """Returns per-part statistics of each delta and the sum of delta / |delta|, fp32 [N]."""
         measured: dict[PeerId, list[_Measured]] = {}
         directions_N = torch.zeros(self.fragment.num_elements)
         for peer, delta in deltas.items():
@@ -402,12 +403,13 @@ def _clip_tokens(
         if length > MAX_LENGTH_RATIO and not is_alone:
             fractions[peer] = MAX_LENGTH_RATIO / length
             length = MAX_LENGTH_RATIO
-        # The second argument is larger only if the organiser has raised `max_weight`.
+        # If the organiser has raised `max_weight`, the cap grows with the peer's token count.
         max_influence = caps[peer] * max(usual_tokens, counted[peer] / MAX_INFLUENCE)
         weights[peer] = min(counted[peer], max_influence / length) / deltas[peer].age
         total_influence += weights[peer] * length
 
-    # Normalizing the weights would undo the clipping of a single delta, so floor their sum.
+    # The weights are later divided by their sum, so a round's only delta would always get weight 1.
+    # If the sum is below `min_weight`, the whole step is therefore scaled down instead.
     min_weight: float = min(usual_tokens, sum(full_weights.values()))
     # Reporting very few tokens must not let a peer apply a delta with a very large norm.
     min_weight = max(min_weight, total_influence / (MAX_INFLUENCE * len(deltas)))

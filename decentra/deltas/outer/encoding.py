@@ -1,16 +1,21 @@
-"""Encodes an outer step as an update and selects the codecs for deltas and updates.
+"""Compresses the outer optimizer's step into the update that is sent to all peers.
+
+`encode_update` runs at the end of each round on the peer that aggregates the deltas. It clips the
+step's norm and applies a lossy codec (quantization or top-k sparsification) with error feedback:
+the compression error, called the residual, is added to the next round's step. This module also
+selects the codec that peers use for their deltas. It performs no I/O.
+
+There are two special cases:
+- If the step is identical to the round's only delta, that delta is forwarded without re-encoding.
+- If `codec.error_decay` is set, the senders of the deltas perform all error feedback (see
+  `delta_tracker`), and the aggregator stores no residual.
 
 Terms:
 - fragment: a group of parameters that is synchronised as a unit.
-- reducer: the peer that aggregates a fragment's deltas. Trainers are the peers that send them.
+- part: one MoE expert within a fragment, or the entire fragment if it has no experts.
 - packet: a serialised, compressed delta or update.
-- residual: the compression error, which is added to a later packet (error feedback).
-- coarse codec: a codec that needs error feedback (int2 and top-k).
-
-If a round has a single delta and the outer optimizer leaves it unchanged, the delta's packet is
-reused as the update. Any other step is encoded, and its residual is added to the next encoded step.
-If `codec.error_decay` is set, the reducer stores no residual and the trainers handle error feedback
-instead (see `delta_tracker`). This module performs no I/O.
+- trainer: a peer that trains and sends deltas.
+- coarse codec: int2 or top-k, whose compression error is too large to discard.
 
 Shapes: N elements per fragment.
 """
@@ -38,7 +43,7 @@ from decentra.deltas.outer.clipping import (
 )
 from decentra.ids import BUFFER_MODULES, PeerId
 
-# Used for buffers, because quantization error could make a running variance negative.
+# Used for `nn.Module` buffers, where quantization could make a BatchNorm variance negative.
 EXACT_CODEC = "fp32"
 # Replaces a coarse codec when the error must be small, for example in the final packets of a run.
 DENSE_CODEC = "int4"
@@ -53,9 +58,8 @@ class EncodedUpdate:
     Attributes:
         packet: The encoded update, which every peer adds to its weights.
         tokens: The total token count of the aggregated deltas, per fragment part.
-        magnitude: The magnitude of the decoded packet.
-        step_fraction: The fraction of each delta that the update applies. It is below 1 if the
-            step was scaled down.
+        magnitude: The overall RMS and the largest per-tensor RMS of the decoded update.
+        step_fraction: The factor by which clipping scaled the step, or 1 if it was not clipped.
         residual: The compression error, encoded as a packet, for error feedback.
     """
 
@@ -87,8 +91,8 @@ def encode_update(
         residual: The previous update's residual, which is added to the step.
         step_fraction: The scale factor that clipping applies to the step.
         limit: The maximum magnitude of the decoded update.
-        is_last: Whether this is the final update. Its residual would be lost, so a more precise
-            codec is used.
+        is_last: Whether this is the run's final update. No later update can correct its
+            compression error, so a more precise codec is used.
 
     Raises:
         TrainingError: If the step contains infinite or NaN values.
@@ -129,8 +133,8 @@ def encode_update(
 
     if codec not in (EXACT_CODEC, FINE_CODEC) and not manifest.codec.error_decay:
         left_out_N = update_N.sub_(decoded.dense())
-        # If the step was scaled down, trainers resend the unapplied portion of their deltas.
-        # The unapplied portion of the old residual is not resent, so keep it here.
+        # Clipping removed a fraction of both the deltas and the previous residual. Trainers add
+        # their lost fraction to their next deltas, but the residual's must be carried over here.
         if carried is not None:
             carried.add_to(left_out_N, 1 - kept_fraction)
         residual = encode_packet(fragment, left_out_N, FINE_CODEC)
@@ -147,8 +151,8 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
     Args:
         fragment: The fragment that the delta belongs to.
         manifest: The run's configuration, which specifies the codecs.
-        is_last: Whether this is the trainer's final delta. Its residual would be lost, so a more
-            precise codec may be selected.
+        is_last: Whether this is the trainer's final delta. No later delta can correct its
+            compression error, so a more precise codec may be selected.
     """
     if fragment.module in BUFFER_MODULES:
         return EXACT_CODEC
@@ -157,8 +161,8 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
         return FINE_CODEC
     if is_last and needs_final_flush(codec, manifest):
         return DENSE_CODEC
-    # int2 has no zero level. If a quantization block spans two embedding rows, a change to one
-    # token's row would also change the other row, even if that token was never trained.
+    # int2 cannot represent 0 in a block with non-zero values. If a block spans two rows of an
+    # embedding matrix, training one token would therefore add noise to the other token's row.
     if codec == "int2" and _has_blocks_across_tokens(fragment):
         return DENSE_CODEC
     return codec

@@ -5,7 +5,6 @@ Terms:
 - part: one expert in a fragment of experts, and otherwise the entire fragment.
 - reducer: the peer that aggregates a fragment's deltas. Trainers are the peers that send them.
 - slice: one peer's local steps for one round of a synchronous (sync) run.
-- run log: the run's signed, append-only log of updates and membership changes.
 
 Both the reducer and `decentra simulate` call `reduce_round`. This module is deterministic and
 performs no I/O.
@@ -40,10 +39,10 @@ from decentra.ids import BUFFER_MODULES, PeerId
 
 @dataclass(frozen=True)
 class SliceRound:
-    """Metadata of one round of a sync run, as recorded in the run log.
+    """The step counts and training progress of one round of a sync run.
 
     Attributes:
-        steps: The number of local steps per peer. See `SliceDelta.num_steps`.
+        steps: The number of local steps that each peer is credited with in this round.
         progress: The completed fraction of the run's training budget.
         is_last: Whether this is the final round of the run.
     """
@@ -63,7 +62,7 @@ class Round:
         optimizer: The outer optimizer.
         bounds: The inputs for clipping: the round's metadata in a sync run, or a `Clipper` in an
             async run. `reduce_round` modifies the `Clipper`'s delta history in place.
-        limit: The maximum update magnitude that the run log accepts.
+        limit: The maximum norm of the update. The host rejects a larger update.
         allowed: The peers that the organiser has exempted from clipping.
         active_fraction: The fraction of trainers scheduled for this round (partial participation).
         residual: The encoded compression error of the previous update, for error feedback.
@@ -127,8 +126,8 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
         limit=current.limit,
         is_last=current.is_last,
     )
-    # If the step was scaled down, trainers resend the unapplied portion. Scale the state change
-    # by the same factor so that this portion is not accumulated twice.
+    # If the step was clipped, trainers add the remainder to their next deltas (error feedback).
+    # Scale the optimizer state's change equally, so that momentum does not count it twice.
     state_SN.lerp_(old_state_SN, 1 - update.step_fraction)
 
     counted = clipped.deltas
@@ -142,8 +141,8 @@ def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDelt
         return ClippedDeltas(_clip_slices(current, current.bounds, deltas))
     if current.manifest.is_pretraining:  # fine-tuning does not down-weight slow peers
         ages = current.bounds.record_round(deltas)
-        # A delta's weight is divided by its age in rounds. Floor the age, so that a trainer cannot
-        # gain weight by sending deltas more often than it is scheduled to.
+        # Staleness discount: a delta's weight is divided by the rounds since the sender's previous
+        # delta. The minimum stops a trainer from gaining weight by sending ahead of schedule.
         min_age = round(1 / current.active_fraction)
         deltas = {peer: replace(deltas[peer], age=max(ages[peer], min_age)) for peer in deltas}
     if current.manifest.outer.clipping:
@@ -182,7 +181,7 @@ def _clip_slices(
 def _take_step(current: Round, deltas: Mapping[PeerId, WeightedDelta], state_SN: Tensor) -> Tensor:
     """Returns the outer step, fp32 [N]. Deltas are weighted separately for each expert."""
     fragment = current.fragment
-    # Buffers are only averaged, because extrapolation could make a running variance negative.
+    # `nn.Module` buffers use a plain mean: a larger step could make a BatchNorm variance negative.
     optimizer = Mean() if fragment.module in BUFFER_MODULES else current.optimizer
     if current.is_last:
         optimizer = optimizer.for_last_round()

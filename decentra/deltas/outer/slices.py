@@ -1,27 +1,26 @@
-"""Clips the deltas of one round of a synchronous run.
+"""Robust aggregation for synchronous runs: clips the norm of each peer's delta.
 
-Clipping limits the effect of a faulty or malicious peer on the update. It runs separately for each
-fragment (a group of parameters that is synchronised as a unit), and for each expert within a
-fragment. A slice is one peer's local steps for one round. This module is stateless and performs no
-I/O.
+This code runs before each outer step and limits the damage that a faulty or malicious peer can do.
+Each delta is scaled down until it satisfies three bounds, and the excess is discarded:
 
-Each delta is scaled down until it satisfies three bounds. The clipped portion is discarded, and the
-run log records the clipping.
-
-1. Absolute limit: the norm cannot exceed what Adam can produce in the peer's local steps at the
-   run's learning rate.
-2. Median bound: the norm is at most twice the median norm. This bound grows if the peer ran more
-   steps than the median peer.
-3. Direction bound: a delta that points against the other deltas is clipped to the median norm, and
-   may cancel at most a quarter of their shared progress. A peer that ran more than half of the
-   round's steps is exempt from this bound.
+1. Absolute limit: the L2 norm is at most what Adam can produce in the peer's number of local steps
+   at the run's learning rate.
+2. Median bound: the norm is at most twice the median norm. This bound is looser for a peer that ran
+   more steps than the median peer.
+3. Direction bound: a delta that is negatively correlated with the other deltas is clipped to the
+   median norm, and may cancel at most a quarter of their sum along that sum's direction. A peer
+   that ran more than half of the round's steps is exempt.
 
 The median is computed over the peers that ran at least one step. If there are fewer than three such
-peers, only the absolute limit applies to them. A peer that ran no steps may still send the
-compression error of earlier rounds. All three bounds apply to such a delta, provided that another
-peer ran at least one step.
+peers, only the absolute limit applies to them. A peer that ran no steps may still send a delta,
+which contains its error-feedback residual from earlier rounds. All three bounds apply to that
+delta, provided that another peer ran at least one step.
 
-Shapes: n elements per fragment part (see `Fragment.parts`), T tensors per part.
+Clipping is applied per *part*, which is either one MoE expert or a fragment without experts. A
+fragment is a group of parameters that is synchronised as a unit. In identifiers, "slice" means one
+peer's local steps for one round. This module is stateless and performs no I/O.
+
+Shapes: n elements per part (see `Fragment.parts`), T tensors per part.
 """
 
 from __future__ import annotations
@@ -104,8 +103,8 @@ def kept_fractions(
     # If the count is even, drop the smallest norm to select the upper median.
     votes = sorted((norms[peer] for peer in voters), key=Tensor.norm)[1 - len(voters) % 2 :]
     usual_steps = median_high(deltas[peer].num_steps for peer in voters)
-    # Peers that have memorised their data send tiny deltas. Floor the median norm, so that they do
-    # not cause the deltas of peers that are still learning to be clipped.
+    # Peers that have memorised their data send tiny deltas. If they are the majority, the median
+    # norm is tiny too. A lower bound on the median protects the peers that are still learning.
     min_rms = USUAL_STEP * (peak_lr or 0.0) * (1 - progress) * usual_steps**STEPS_EXPONENT
     usual = UsualLength.of(part, votes, min_rms)
     for peer in bounded:

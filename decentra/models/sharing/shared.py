@@ -1,10 +1,13 @@
-"""Copies weights between a model and the flat vectors that are used to synchronise it.
+"""Copies weights between a PyTorch model and the flat fp32 vectors that peers synchronise.
 
-Each peer has a training process (the trainer) and a networking process (the sidecar). The model's
-tensors are synchronised in groups called fragments. The two processes pass each fragment as a flat
-fp32 vector in inter-process memory. A slot is one tensor, or a range of its rows, in that vector.
+Each peer has a training process (the trainer) and a networking process (the sidecar). This code
+runs in the trainer whenever the sidecar needs the local weights to compute a delta, or has new
+weights to apply. Like DDP's gradient buckets, the tensors are flattened into a few large vectors,
+called fragments, which both processes can access. A slot is one tensor, or a range of its rows,
+within a fragment.
 
-In this module, "shared" always means synchronised across peers.
+In this module, "shared" always means synchronised across peers. The subclasses of `SharedTensor`
+handle buffers, FSDP2 shards and MoE experts.
 
 In an MoE, a peer may train only some of the experts. The other experts are frozen: they have no
 gradients and may be stored quantized. The sidecar can quantize them in advance, and then passes
@@ -100,9 +103,9 @@ class SharedTensor(ModelTensor):
 
     Attributes:
         module: `DENSE` for a parameter, or one of `BUFFER_MODULES` for a buffer.
-        carry: The fp32 rounding residual of a 16-bit tensor, or None. `copy_to` adds it back.
-            Otherwise the rounding error would look like a local change and be sent in the next
-            delta. The residual is twice as large as the tensor, so it is kept in CPU memory.
+        carry: The error from rounding fp32 weights to a 16-bit tensor, or None. As in Kahan
+            summation, `copy_to` adds the error back, so that it is not mistaken for training
+            progress in the next delta. It is stored in fp32 on the CPU to save GPU memory.
     """
 
     module: ModuleId
@@ -526,8 +529,8 @@ class SharedModel:
     ) -> None:
         """Stops training the given tensors and frees their gradients and optimizer state.
 
-        If a tensor from an earlier call is no longer in `names`, its training resumes at the next
-        "load" transfer, which provides its unquantized values.
+        Each call replaces the previous set of tensors. A tensor that drops out of the set becomes
+        trainable again at the next "load" transfer, which provides its unquantized values.
 
         Args:
             names: The names of the tensors that only other peers train.

@@ -1,8 +1,10 @@
-"""Fair-share rate limiting for resources such as event loop time or run log growth.
+"""Leaky-bucket rate limiters that stop one client from starving the others.
 
-The host and the peers use these limiters so that one remote client cannot starve the others. A
-holder is the client that usage is charged to. Its debt is its accumulated usage, which drains over
-time as in a leaky bucket.
+Servers use these limiters while handling requests, to cap each client's CPU time or the number of
+bytes that it makes the server store. Each client has its own bucket, and all buckets share one
+drain rate under max-min fairness. A client is throttled while its bucket is too full.
+
+In this module, a client is called a *holder* and the fill level of its bucket is its *debt*.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ BYTE_S = 2e-9
 
 
 def fair_share(amount: float, demands: Collection[float]) -> float:
-    """Returns the largest allocation per demand when dividing `amount` by max-min fairness.
+    """Returns the per-client cap when `amount` is divided among `demands` by max-min fairness.
 
     Capacity that small demands leave unused goes to the larger demands. One extra share is
     reserved, so a single demand gets at most half of `amount`, while many demands together get
@@ -43,13 +45,13 @@ def fair_share(amount: float, demands: Collection[float]) -> float:
 class Allowance:
     """A leaky-bucket rate limiter whose drain rate is shared fairly among holders.
 
-    Usage is charged after the fact. A holder must wait while its debt exceeds either limit. The
-    caller passes in the current time.
+    Usage is charged after a request has run. A holder is throttled while its debt exceeds either
+    `free_debt` or its fair share of `total_free_debt`.
 
     Attributes:
         rate: Total debt drained per second. Each holder with a debt gets its `fair_share`.
-        free_debt: Maximum debt that a holder may have without being throttled.
-        total_free_debt: Debt limit for all holders combined, divided with `fair_share`.
+        free_debt: Burst size per holder, which is the maximum debt before throttling starts.
+        total_free_debt: Burst size for all holders combined.
     """
 
     rate: float
@@ -93,7 +95,9 @@ class Allowance:
 
 
 class LoopTime:
-    """Divides event loop time fairly among callers, reserving one share for local work.
+    """Rate-limits the CPU time that each client's requests use on the asyncio event loop.
+
+    One share of the time is reserved for the process's own tasks.
 
     Args:
         cpu_s: Function that returns the CPU time of the current thread in seconds.
@@ -132,10 +136,10 @@ class LoopTime:
                 await asyncio.sleep(PAYMENT_INTERVAL_S)
 
     def _tick(self) -> None:
-        """Advances the clock by exactly one interval, even if the timer fires late.
+        """Advances the limiter's virtual clock by exactly one interval, even if the timer is late.
 
-        Debts therefore do not drain while the event loop is stalled. Otherwise, one caller's stall
-        would pay off the other callers' debts, and together they could stall the loop continuously.
+        With wall-clock time, the other clients' buckets would drain while one client blocks the
+        event loop. Several clients could then alternate and block the loop indefinitely.
         """
         self._clock_s += PAYMENT_INTERVAL_S
         self._timer = None

@@ -1,7 +1,8 @@
-"""Quotas with fair eviction for client-held resources such as connections, streams and records.
+"""Per-client quotas that protect a server from resource exhaustion.
 
-Servers use a `Budget` so that one remote client cannot exhaust a shared resource. Each item is
-charged to a holder, which is a client identified by its IP address or peer id.
+A `Budget` is a fixed-capacity pool of items, such as open connections, streams or stored records.
+Each item belongs to a *holder*: the client that requested it, identified by IP address or peer id.
+When the pool is full, items of the heaviest user are evicted to make room.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ class Budget(Generic[Item]):
         max_items: Limit for all holders combined.
         max_per_holder: Limit for a single holder.
         deadline_s: Time in seconds after which an item is evicted, or None for no timeout.
-        grace_s: Grace period in seconds during which a new item can only be evicted in favour of
-            a holder with lower usage. This gives a legitimate client time to authenticate and
-            limits how fast an attacker can replace items.
+        grace_s: Grace period in seconds. During this period, a new item is evicted only to make
+            room for a holder that uses less of the pool. This gives a legitimate client time to
+            authenticate before a flood of new connections can displace it.
     """
 
     def __init__(

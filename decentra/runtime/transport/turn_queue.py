@@ -1,8 +1,12 @@
-"""Limits each client to one large transfer at a time.
+"""Per-client FIFO queues that allow each client only one large transfer at a time.
 
-A transfer is an upload or download of a delta, an update or a file. Requests are queued per holder,
-which is the owner of a resource quota. A peer usually has its own quota, while read-only clients
-with the same invite share one. A turn is the right to run one transfer.
+A server enters the queue before it starts a large upload or download for a client. This prevents a
+client from monopolising the server with many parallel requests.
+
+A *holder* is the key of a queue. A peer usually has its own queue, while read-only clients that use
+the same invite share one. In a shared queue, a slow transfer is aborted if other requests are
+waiting, to avoid head-of-line blocking. A request has its *turn* when it reaches the head of the
+queue.
 """
 
 from __future__ import annotations
@@ -46,9 +50,9 @@ class TurnQueue:
 
     Args:
         allowed_s: Function that returns a transfer's timeout in seconds, given the bytes
-            transferred so far. The timeout applies only while other requests are queued. It does
-            not apply to a peer with its own quota, because that peer only delays itself.
-        num_spare: Number of extra requests, across all holders, that may bypass the queue.
+            transferred so far. The timeout applies only while other requests are queued. A peer
+            with its own queue has no timeout, because it only delays itself.
+        num_spare: Number of concurrent requests, across all holders, that may bypass a busy queue.
     """
 
     def __init__(self, allowed_s: Callable[[int], float], num_spare: int = 0) -> None:
