@@ -30,13 +30,13 @@ def unwrap_optimizer(optimizer: object) -> tuple[Optimizer, float | None]:
     kind = type(optimizer).__name__
     if not isinstance(optimizer, Optimizer):
         raise ConfigError(
-            f"{kind} is not a torch.optim.Optimizer. Do not pass it to Swarm, and call "
+            f"{kind} is not a torch.optim.Optimizer. Instead of passing it to Swarm, call "
             "swarm.step() after each of its steps"
         )
     if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):
         raise ConfigError(
-            f"{kind} trains a second copy of the weights, which would not receive the run's "
-            "updates: use AdamW"
+            f"{kind} is a schedule-free optimizer, which is not supported because its second copy "
+            "of the weights cannot be synchronised. Use AdamW instead"
         )
     return optimizer, expected_batch_size
 

@@ -69,9 +69,9 @@ def test_an_unsupported_optimizer_is_refused() -> None:
         def eval(self) -> None: ...
 
     model = one_weight()
-    with pytest.raises(ConfigError, match="Do not pass it to Swarm"):
+    with pytest.raises(ConfigError, match="Instead of passing it to Swarm"):
         Swarm("", model, object())
-    with pytest.raises(ConfigError, match="a second copy of the weights"):
+    with pytest.raises(ConfigError, match="schedule-free optimizer"):
         Swarm("", model, ScheduleFree(model.parameters(), lr=0.1))
 
 
