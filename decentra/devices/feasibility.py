@@ -1,11 +1,11 @@
-"""Checks whether a run is feasible for volunteers with gaming GPUs and home internet connections.
+"""Warns if a planned run is too demanding for volunteers with gaming GPUs and home internet.
 
-`decentra init` runs these checks on the manifest (the run's immutable configuration) of a recipe
-run, which is a run that uses the built-in training script. The checks use assumed hardware rather
-than measurements, so problems are reported as warnings and never as errors.
+`decentra init` calls `find_problems` for runs that use the built-in training script. From the run's
+configuration (its manifest), the checks estimate each peer's memory use, the host's bandwidth and
+CPU load, the training time, and the numbers of epochs, rounds and local steps per round.
 
-An expert share is the set of MoE experts that one peer trains. The budget is the number of tokens
-or rounds after which the run stops. In identifiers, "passes" means epochs.
+The estimates assume typical hardware instead of measuring it, so problems are reported as warnings
+and never as errors. Each warning states the problem and suggests a remedy.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ FAST_HOST = {"host_up": "1gbit", "host_cores": forecast.MAX_HOST_THREADS}
 
 
 def find_problems(manifest: Manifest) -> list[str]:
-    """Returns one warning per feasibility problem of a recipe run, each with a suggested fix."""
+    """Returns one warning per feasibility problem of the run, each with a suggested fix."""
     checks = (
         _check_gpu,
         _check_memory,
@@ -74,7 +74,7 @@ def min_gpu_bytes(manifest: Manifest, num_experts: int) -> float:
 
 
 def min_share(manifest: Manifest) -> int:
-    """Returns the experts per peer if all experts are split evenly among the expected peers."""
+    """Returns the number of experts per peer if they are split evenly among the expected peers."""
     return math.ceil(manifest.model.num_experts / forecast.expected_peers(manifest))
 
 
@@ -89,7 +89,7 @@ def expected_share(manifest: Manifest) -> int:
 
 
 def _largest_share(manifest: Manifest, gpu_bytes: float) -> int:
-    """Returns the most experts that fit in `gpu_bytes`, from 0 up to `expected_share`."""
+    """Returns the largest number of experts, up to `expected_share`, that fit in `gpu_bytes`."""
     shares = range(expected_share(manifest), 0, -1)
     return next((share for share in shares if min_gpu_bytes(manifest, share) <= gpu_bytes), 0)
 
@@ -101,14 +101,14 @@ def _check_gpu(manifest: Manifest) -> str:
     remedy = "Use a smaller model"
     if share := _largest_share(manifest, LARGE_GPU_BYTES):
         num_peers = math.ceil(manifest.model.num_experts / share)
-        remedy = f"It would fit with --num-experts {share} and --peers {num_peers} or more"
+        remedy = f"Use --num-experts {share} with --peers {num_peers} or more"
     elif manifest.model.is_pretrained and not manifest.is_adapter:
         remedy += ", or leave out --full to train an adapter"
     elif (manifest.model.bits or 0) > 4:
         remedy += ", or --bits 4"
     return (
-        f"a peer needs {format_gib(needed_bytes)} of GPU memory, and a large gaming GPU has "
-        f"{format_gib(LARGE_GPU_BYTES)}. {remedy}"
+        f"the model is too large for gaming GPUs: each peer needs {format_gib(needed_bytes)} of "
+        f"GPU memory, but even a large one has only {format_gib(LARGE_GPU_BYTES)}. {remedy}"
     )
 
 
@@ -120,8 +120,9 @@ def _check_memory(manifest: Manifest) -> str:
     if not others_bytes or needed_bytes <= LARGE_MEMORY_BYTES:
         return ""
     return (
-        f"a peer with less than {format_gib(needed_bytes)} of free main memory rewrites experts "
-        f"on its disk: up to {forecast.describe_writes(manifest, others_bytes)}. "
+        f"the experts may not fit in RAM: peers with less than {format_gib(needed_bytes)} free "
+        "must offload them to disk, which causes heavy disk writes "
+        f"(up to {forecast.describe_writes(manifest, others_bytes)}). "
         f"Find peers with that much memory, or {_shrink(needed_bytes / LARGE_MEMORY_BYTES)}"
     )
 
@@ -140,7 +141,8 @@ def _check_uplink(manifest: Manifest) -> str:
     excess = max(download_s / MAX_DOWNLOAD_S, sending_s / MAX_ROUND_S)
     needed_mbit = math.ceil(excess * 8 * bytes_per_s(manifest.rounds.host_uplink) / 1e6)
     return (
-        f"at {manifest.rounds.host_uplink} (--host-upload), the host needs "
+        f"the host's uplink is too slow: at {manifest.rounds.host_uplink} (--host-upload), "
+        "it needs "
         f"{', and '.join(delays)}. "
         f"Host the run on an uplink of {needed_mbit} Mbit/s or more, or {_shrink(excess)}"
     )
@@ -151,7 +153,8 @@ def _check_cpu(manifest: Manifest) -> str:
     if cpu_s <= MAX_ROUND_S:
         return ""
     return (
-        f"the host's CPU needs about {format_duration(cpu_s)} per round, regardless of bandwidth. "
+        f"rounds would be too slow: the host's CPU needs about {format_duration(cpu_s)} per round, "
+        "regardless of bandwidth. "
         f"Use fewer peers, or {_shrink(cpu_s / MAX_ROUND_S)}"
     )
 
@@ -178,17 +181,18 @@ def _check_duration(manifest: Manifest) -> str:
     excess = duration_s / MAX_TRAINING_S
     num_peers = forecast.expected_peers(manifest)
     return (
-        f"the budget takes {num_peers} gaming GPUs about {format_duration(duration_s)} without "
-        f"a pause. For {format_duration(MAX_TRAINING_S)}, use a smaller model, "
+        f"the run would take too long: about {format_duration(duration_s)} of continuous training "
+        f"on {num_peers} gaming GPUs. "
+        f"To finish within {format_duration(MAX_TRAINING_S)}, use a smaller model, "
         f"--peers {math.ceil(excess * num_peers)}, "
         f"or --set stop.tokens={_round_down(manifest.stop.tokens / excess)}"
     )
 
 
 def _check_passes(manifest: Manifest) -> str:
-    """Returns a warning if the budget implies too many epochs over the public dataset, or "".
+    """Returns a warning if the run would train for too many epochs on its public dataset.
 
-    The check is needed because default budgets do not scale with the dataset size.
+    The check is needed because default token and round budgets do not scale with the dataset size.
     """
     dataset = manifest.dataset
     stop = manifest.stop
@@ -210,8 +214,9 @@ def _check_passes(manifest: Manifest) -> str:
     if num_passes <= GOOD_PASSES:
         return ""
     return (
-        f"the budget amounts to roughly {_round_down(num_passes):,} epochs, so the model "
-        f"may memorise it. Use more data, or {remedy}{_describe_fast_host(manifest)}"
+        "the model may overfit, because the run would train on the dataset for roughly "
+        f"{_round_down(num_passes):,} epochs. "
+        f"Use more data, or {remedy}{_describe_fast_host(manifest)}"
     )
 
 
@@ -221,8 +226,9 @@ def _check_round_steps(manifest: Manifest) -> str:
     if run is None or round(run.round_steps) <= max_steps:
         return ""
     return (
-        f"a gaming GPU runs about {run.round_steps:,.0f} steps per round, and the defaults were "
-        f"measured with up to {max_steps}. Use a larger batch{_describe_fast_host(manifest)}"
+        "peers would synchronise too rarely: a gaming GPU would take about "
+        f"{run.round_steps:,.0f} steps per round, but the default hyperparameters were only tested "
+        f"with up to {max_steps}. Use a larger batch size{_describe_fast_host(manifest)}"
     )
 
 
@@ -241,9 +247,9 @@ def _describe_fast_host(manifest: Manifest) -> str:
     if now is None or fast is None or fast.round_s + forecast.NOTABLE_DELAY_S > now.round_s:
         return ""
     return (
-        f". The host limits the rounds: with --host-upload {rounds.host_up} and --host-cores "
-        f"{rounds.host_cores}, a round takes {fast.round_s:,.1f} s instead of "
-        f"{now.round_s:,.1f} s, and the run has {fast.num_rounds:,} rounds and "
+        f". The host is the bottleneck: with --host-upload {rounds.host_up} and --host-cores "
+        f"{rounds.host_cores}, a round would take {fast.round_s:,.1f} s instead of "
+        f"{now.round_s:,.1f} s, and the run would have {fast.num_rounds:,} rounds and "
         f"{format_count(fast.num_tokens)} tokens"
     )
 

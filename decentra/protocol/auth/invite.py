@@ -166,7 +166,7 @@ def _explain_missing_invite(text: str) -> str:
     longest_word_chars = max(map(len, text.split()), default=0)
     if longest_word_chars > MAX_INVITE_CHARS:
         return (
-            f"an invite has at most {MAX_INVITE_CHARS} characters, got {longest_word_chars}; "
+            f"an invite must have at most {MAX_INVITE_CHARS} characters, got {longest_word_chars}; "
             "paste only the invite"
         )
     if PREFIX in text:
@@ -177,11 +177,11 @@ def _explain_missing_invite(text: str) -> str:
     other_prefix = _PREFIX_OF_ANY_FORMAT.search(text)
     if other_prefix is not None:
         return (
-            f"the invite has format {other_prefix.group(1)}, this version reads format 2; "
+            f"the invite has format {other_prefix.group(1)}, but expected format 2; "
             "update decentra, or ask the organiser to, so that both have the same version"
         )
     return (
-        f"an invite starts with {PREFIX!r}, got {text.strip()[:12]!r}; "
+        f"expected an invite that starts with {PREFIX!r}, got {text.strip()[:12]!r}; "
         "paste the whole invite that the organiser sent"
     )
 
@@ -209,21 +209,21 @@ def _validate(invite: Invite) -> None:
     has_run_key = isinstance(invite.run_public, bytes) and len(invite.run_public) == _RUN_KEY_BYTES
     if not (is_digest(invite.run_id) and has_run_key and isinstance(invite.token, bytes)):
         raise InviteError(
-            f"an invite needs a run id of 64 hex characters, a run key of {_RUN_KEY_BYTES} bytes "
-            "and a token, which may be empty"
+            "an invite must contain a run id of 64 hex characters, "
+            f"a run key of {_RUN_KEY_BYTES} bytes and a token, which may be empty"
         )
     if (
         len(invite.bootstrap) > MAX_BOOTSTRAP_ADDRESSES
         or len(invite.services) > MAX_SERVICE_ADDRESSES
     ):
         raise InviteError(
-            f"an invite has at most {MAX_BOOTSTRAP_ADDRESSES} bootstrap nodes "
+            f"an invite must have at most {MAX_BOOTSTRAP_ADDRESSES} bootstrap nodes "
             f"and {MAX_SERVICE_ADDRESSES} services"
         )
     for address in (*invite.bootstrap, *invite.services):
         if not _is_plain_address(address):
             raise InviteError(
-                f"an address in an invite is plain ASCII of at most {MAX_ADDRESS_CHARS} "
+                f"an address in an invite must be plain ASCII of at most {MAX_ADDRESS_CHARS} "
                 f"characters, got {address[:60]!r}"
             )
     for address in invite.services:

@@ -135,7 +135,10 @@ def _choose_roles(
     roles = assign_roles(model, parameters, personal)
     for name, entry in roles.frozen.items():
         if entry.tensor.is_sparse or entry.tensor.is_sparse_csr:
-            raise ConfigError(f"{name} is sparse, so a run cannot store it: set personal={name!r}")
+            raise ConfigError(
+                f"sparse tensors are not supported, but {name} is sparse. "
+                f"Pass personal={name!r} to keep it local"
+            )
     tensors = {name: entry.tensor for name, entry in roles.shared.items()}
     left_out = [entry.tensor for entry in roles.personal.values()]
     exported, _ = list_saved_tensors(model, tensors, left_out)
@@ -144,8 +147,9 @@ def _choose_roles(
     unsaved = [name for name in roles.parameters if name not in saved]
     if unsaved:
         raise ConfigError(
-            f"the model trains but does not save {describe_names(unsaved, roles.names)}, so "
-            "the pulled model would be incomplete. With PEFT, add the module to modules_to_save"
+            "some trainable parameters are missing from the model's checkpoint: "
+            f"{describe_names(unsaved, roles.names)}. The exported model would be incomplete. "
+            "With PEFT, add their modules to modules_to_save"
         )
     for name, value in saved_state(model).items():
         if not isinstance(value, Tensor):

@@ -1,8 +1,8 @@
-"""Downloads rows of a public dataset when the organiser adds that dataset to a run.
+"""Downloads the validation split of a public dataset, or checks a sample of its rows.
 
-The held-out rows of a run's first dataset are stored with the run. A dataset for a later stage (a
-phase of the run with its own budget, learning rate and dataset) is only sampled, to check that it
-is usable.
+When a run is created, the held-out (validation) rows of its dataset are downloaded and stored with
+the run. If the organiser later switches to another dataset for a new training stage, no further
+rows are held out. Only a small sample is downloaded, to check that the dataset can be trained on.
 """
 
 from __future__ import annotations

@@ -68,9 +68,9 @@ def test_no_link_makes_a_round_shorter_than_the_hosts_cpu_needs() -> None:
     [
         (r"uplink of (\d+) Mbit/s", "rounds", "up", "mbit"),
         (r"--num-experts (\d+)", "placement", "experts_per_peer", ""),
-        (r"For 30 days.*stop.tokens=(\d+)", "stop", "tokens", ""),
-        (r"For 30 days.*--peers (\d+)", "stop", "peers", ""),
-        (r"memorise it.*stop.tokens=(\d+)", "stop", "tokens", ""),
+        (r"within 30 days.*stop.tokens=(\d+)", "stop", "tokens", ""),
+        (r"within 30 days.*--peers (\d+)", "stop", "peers", ""),
+        (r"may overfit.*stop.tokens=(\d+)", "stop", "tokens", ""),
     ],
 )
 def test_the_advice_removes_its_problem(pattern: str, section: str, key: str, unit: str) -> None:
@@ -87,10 +87,10 @@ def test_rounds_that_repeat_a_dataset_of_chats_get_a_lower_number() -> None:
 
 
 def test_a_slow_host_is_named_as_the_cause_of_long_rounds() -> None:
-    assert advised(r"about (\d+) steps per round.*The host limits the rounds", plan(1)) > 100
+    assert advised(r"about (\d+) steps per round.*The host is the bottleneck", plan(1)) > 100
     rented = plan(1, rounds={"host_up": "1gbit"})
     assert host_cpu_s(rented) < host_cpu_s(plan(1, rounds={"host_cores": 1})) / 2
-    assert "The host limits" not in " ".join(find_problems(rented))
+    assert "bottleneck" not in " ".join(find_problems(rented))
 
 
 @pytest.mark.parametrize("num_peers", [4, 20, 64])
