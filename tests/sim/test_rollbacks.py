@@ -126,7 +126,7 @@ async def test_after_a_take_over_only_the_rounds_of_the_new_host_are_offered() -
     assert world.take_over(ANNA)
     await world.until(lambda: world.state.host != HOST)
     assert advised_rounds(world) == []
-    with pytest.raises(Refused, match="go back to rounds 16 to 25"):
+    with pytest.raises(Refused, match="Available for --to: rounds 16 to 25"):
         await plan(world, to_round=3)
     with pytest.raises(Refused, match="weights from before anna"):
         await plan(world, before_peer=ANNA)
@@ -156,7 +156,7 @@ async def test_an_async_run_refuses_a_round_that_has_gone_since_the_question() -
     world.crash(ANNA)
     with pytest.raises(Refused):
         await roll_back(world, early)
-    with pytest.raises(Refused, match="go back to rounds 0, 4, 8"):
+    with pytest.raises(Refused, match="Available for --to: rounds 0, 4, 8"):
         await plan(world, to_round=3)
     await roll_back(world, await plan(world, to_round=70))
     assert "initial weights" in (await plan(world, before_peer=ANNA)).description

@@ -377,7 +377,7 @@ def test_forged_hellos_and_credentials_are_refused() -> None:
             run_id = host.manifest.run_id()
             forged_hellos = [
                 (hello_frame(MALLORY, run_id, hello()), "signed by"),
-                (hello_frame(ALICE, run_id, hello(BOB)), "names"),
+                (hello_frame(ALICE, run_id, hello(BOB)), "handshake identifies"),
                 (hello_frame(ALICE, OTHER_RUN, hello()), "run"),
                 (hello_frame(ALICE, run_id, hello(), expires_in_s=-30), "expired"),
                 (next(pack_frames([Goodbye("")])), "."),
