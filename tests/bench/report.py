@@ -2,7 +2,7 @@
 
     python -m tests.bench.report [NAME ...]     (make report ARGS="NAME ...")
 
-The benchmarks run one after the other, for about 75 minutes in all. Each uses one core, except for
+The benchmarks run one after the other, for about 90 minutes in all. Each uses one core, except for
 `round`, which times several processes and needs an idle machine. A result is stored in
 `docs/benchmarks`, with its commit, the defaults, the machine and its load.
 
