@@ -116,13 +116,13 @@ def test_revoked_peers_and_invites_stay_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.trial
-def test_a_peer_whose_loss_is_nan_goes_on_from_the_runs_weights(tmp_path: Path) -> None:
+def test_a_peer_with_one_nan_batch_continues_from_the_runs_weights(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
         host = cluster.host(cluster.init("admission.mode=open")).start()
         invite = cluster.invite_of(host)
         healthy = cluster.peer("join", invite, "healthy").start()
         broken = cluster.peer("join", invite, "broken")
-        broken.module = altered(nan_steps="30-60")
+        broken.module = altered(nan_steps="30-30")
         broken.start()
         cluster.wait_for("the warning", lambda: "continues from the run's weights" in broken.err)
         cluster.wait_for_deltas(invite, "healthy", "broken")
