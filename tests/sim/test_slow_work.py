@@ -49,7 +49,7 @@ PHASES = [
 
 async def finish_with_slow(world: World, phase: Phase, duration_s: float) -> None:
     """Slows down one job near the end of the run, and waits until all have left."""
-    await world.until(lambda: world.state.num_rounds == NUM_ROUNDS - 1)
+    await world.until(lambda: world.state.num_rounds >= NUM_ROUNDS - 1)
     machine = world.machines[phase.peer]
     machine.slow_jobs[phase.job] = duration_s
     if phase.job == RESTORING:
