@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -75,6 +76,13 @@ def free_memory_bytes(groups: Path = OWN_CGROUPS_FILE, cgroups: Path = CGROUP_RO
 def available_bytes() -> int:
     """Returns how much memory this process may allocate in addition to its current RSS."""
     return max(0, free_memory_bytes() - int(psutil.Process().memory_info().rss))
+
+
+def spare_memory_bytes() -> int:
+    """Returns the number of bytes of RAM that are free when this process is at its peak RSS."""
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    peak_bytes = peak if sys.platform == "darwin" else 1024 * peak
+    return max(0, free_memory_bytes() - peak_bytes)
 
 
 def _free_bytes_in_cgroups(groups: Path, cgroups: Path) -> list[int]:

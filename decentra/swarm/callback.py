@@ -2,7 +2,7 @@
 
 The callback wraps a `Swarm`, whose networking runs in a separate process, the sidecar. "The run's
 weights" are the global model, as opposed to this peer's local weights. A synchronous run validates
-them in a few rounds to select its final model. "The recipe" is the built-in training script.
+them in a few rounds to select its final model.
 
 Limitations:
 - A `Trainer` may miss validation rounds if it selects its own best checkpoint, has several
@@ -16,9 +16,8 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, fields
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -26,7 +25,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentra.errors import ConfigError
-from decentra.runtime import activity
 from decentra.swarm.batches import sampler_owner
 from decentra.swarm.counting import length_of
 from decentra.swarm.resuming import resume_rows, resume_schedule, steps_per_epoch
@@ -50,26 +48,6 @@ class _RunMoved(ConfigError):
     """Raised when the run expects a different step from the one the `Trainer` is about to make."""
 
 
-@dataclass(frozen=True)
-class Evaluator:
-    """Functions that evaluate a language model's current weights. Created by `train.evaluation`.
-
-    Attributes:
-        held_out_loss: Returns the loss on the held-out rows, or None if there are none.
-        general_loss: Returns the loss on general text, or None if the model is not pretrained.
-        num_held_out_rows: The number of held-out rows.
-        has_base_weights: Whether the model equals the base model before it joins the run, as it
-            does with a new adapter.
-        num_frozen_bits: The precision of the frozen weights during evaluation, if known.
-    """
-
-    held_out_loss: Callable[[], float | None]
-    general_loss: Callable[[], float | None]
-    num_held_out_rows: int
-    has_base_weights: bool
-    num_frozen_bits: int | None
-
-
 class SwarmCallback(TrainerCallback):
     """Trains a `Trainer`'s model together with the other peers of a run.
 
@@ -90,7 +68,8 @@ class SwarmCallback(TrainerCallback):
     shows the losses. If you set an `eval_strategy`, these extra evaluations happen only in a
     synchronous run, and only if `metric_for_best_model` is not set.
 
-    Each peer shuffles its data differently, unless the script sets a seed.
+    Each peer shuffles its data differently, because `Swarm.seed` is added to the sampler's seed. To
+    keep the order that the trainer has outside a run, set the training argument `data_seed`.
 
     Args:
         invite: The invite printed by `decentra host`, or the path of a file that contains it.
@@ -102,7 +81,6 @@ class SwarmCallback(TrainerCallback):
 
     def __init__(self, invite: str | Path, **options: Any) -> None:
         self.swarm: TrainerSwarm | None = None
-        self.evaluator: Evaluator | None = None  # set by the recipe; also measures forgetting
         self._invite = invite
         self._options = options
         self._stop_reason = ""
@@ -155,11 +133,7 @@ class SwarmCallback(TrainerCallback):
         self.swarm = TrainerSwarm(self._invite, kwargs["model"], kwargs["optimizer"], **options)
         if self._stop_reason:
             self.swarm.stop(self._stop_reason)
-        if self.evaluator is None:
-            self.swarm.join()
-        else:
-            _join_and_evaluate_base(self.swarm, self.evaluator, has_trained=has_trained)
-            _validate_if_due(self.swarm, self.evaluator)
+        self._join(self.swarm, has_trained=has_trained)
         loader = kwargs["train_dataloader"]
         begins_anew = not self.swarm.is_sync and args.save_strategy == "no"
         _vary_order(args, loader, self.swarm.seed + (self.swarm.num_rounds if begins_anew else 0))
@@ -203,10 +177,7 @@ class SwarmCallback(TrainerCallback):
             swarm.finish()  # the run's last round completed during this step
             self._evaluated_weights = "last"
         elif _wants_evaluation(args, swarm, is_last_step=is_last_step):
-            if args.do_eval:
-                self._prepare_evaluation(swarm, kwargs["model"], args)
-            elif self.evaluator is not None:
-                self._evaluate_forgetting(swarm)
+            self._prepare_evaluation(swarm, kwargs["model"], args)
         if self._evaluated_weights is not None:
             control.should_evaluate = True  # after the last step, `on_evaluate` calls `finish`
         elif control.should_training_stop:
@@ -257,6 +228,10 @@ class SwarmCallback(TrainerCallback):
         else:
             self.swarm.finish()
 
+    def _join(self, swarm: TrainerSwarm, *, has_trained: bool) -> None:
+        """Joins the run. `has_trained` is whether this trainer has already changed the model."""
+        swarm.join()
+
     def _check_step(self, swarm: TrainerSwarm) -> None:
         """Leaves the run and raises `_RunMoved` if the trainer is not at the run's next step.
 
@@ -278,9 +253,11 @@ class SwarmCallback(TrainerCallback):
         self, swarm: TrainerSwarm, model: Model, args: TrainingArguments
     ) -> None:
         """Swaps in the weights to evaluate, unless the run is over. `on_evaluate` undoes this."""
+        if not args.do_eval:
+            return
         lacks_initial_loss = swarm.evaluations.initial_loss is None and not self._has_tried_base
-        can_show_base = hasattr(model, "disable_adapter") and self.evaluator is None
-        can_show_base &= args.eval_strategy == "no"  # keep the script's own loss curve intact
+        # If the script has an `eval_strategy`, the base model's loss would distort its loss curve.
+        can_show_base = hasattr(model, "disable_adapter") and args.eval_strategy == "no"
         if lacks_initial_loss and can_show_base and not swarm.is_over:
             # This bypasses the schedule, so the run's weights are evaluated after the next step.
             self._has_tried_base = True
@@ -291,13 +268,9 @@ class SwarmCallback(TrainerCallback):
         else:
             self._evaluation.close()
 
-    def _evaluate_forgetting(self, swarm: TrainerSwarm) -> None:
-        with swarm.evaluations.run_weights() as has_run_weights:
-            if has_run_weights:
-                swarm.evaluations.record(None, self._measure_general_loss())
-
     def _measure_general_loss(self) -> float | None:
-        return None if self.evaluator is None else self.evaluator.general_loss()
+        """Returns the loss on general text, or None if this callback does not measure it."""
+        return None
 
 
 def _wants_evaluation(args: TrainingArguments, swarm: TrainerSwarm, *, is_last_step: bool) -> bool:
@@ -316,50 +289,12 @@ def _is_metric(name: str, value: object) -> bool:
     return isinstance(value, Real) and not _BOOKKEEPING.fullmatch(name)
 
 
-def _join_and_evaluate_base(
-    swarm: TrainerSwarm, evaluator: Evaluator, *, has_trained: bool
-) -> None:
-    """Joins the run, and evaluates the base model if its weights are available.
-
-    In full-parameter training, a peer that joins late never has the base weights.
-    """
-
-    def evaluate_base() -> None:
-        with activity.step("evaluating the base model"):
-            swarm.evaluations.initial_loss = evaluator.held_out_loss()
-            swarm.figures.update(initial_general_loss=evaluator.general_loss())
-
-    swarm.figures.update(
-        num_held_out_rows=evaluator.num_held_out_rows, num_frozen_bits=evaluator.num_frozen_bits
-    )
-    if evaluator.has_base_weights and not has_trained:
-        evaluate_base()
-        swarm.join()
-        return
-    swarm.join()
-    with swarm.evaluations.initial_weights() as has_initial_weights:
-        if has_initial_weights:
-            evaluate_base()
-
-
-def _validate_if_due(swarm: TrainerSwarm, evaluator: Evaluator) -> None:
-    """Evaluates the run's weights if a sync run is validating the current round.
-
-    This must happen before the peer's first step, because that step may complete the round.
-    """
-    if swarm.is_sync and swarm.evaluations.is_due:
-        with swarm.evaluations.run_weights() as has_run_weights:
-            if has_run_weights:
-                swarm.evaluations.record(evaluator.held_out_loss(), evaluator.general_loss())
-
-
 def _vary_order(args: TrainingArguments, loader: Any, peer_seed: int) -> None:
-    """Makes the data order specific to this peer, unless the script sets a seed.
+    """Makes the data order specific to this peer, unless the script sets `data_seed`.
 
     Only the `Trainer`'s sampler is modified. torch's global generator is left to the script.
     """
-    default_seed = next(field.default for field in fields(args) if field.name == "seed")
-    if args.seed != default_seed or args.data_seed is not None:
+    if args.data_seed is not None:
         return
     sampler: Any = getattr(sampler_owner(loader), "sampler", None)
     generator = getattr(sampler, "generator", None)

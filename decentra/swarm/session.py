@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from decentra.deltas.fragments.layout import Layout
+from decentra.devices.memory import spare_memory_bytes
 from decentra.errors import DecentraError, ExitCode
 from decentra.ids import FragmentId
 from decentra.ipc import messages
@@ -28,7 +29,6 @@ from decentra.protocol.shards import ShardCursor, ShardGrant
 from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
 from decentra.swarm.model import TrainerModel
-from decentra.swarm.spare_memory import spare_memory_bytes
 from decentra.swarm.time_sheet import TimeSheet
 
 REPORT_INTERVAL_S = 0.02

@@ -11,11 +11,15 @@ from typing import Any
 
 import torch
 from torch.nn.functional import cross_entropy
+from transformers import TrainingArguments
 from trl import SFTTrainer
 
-from decentra.config import Manifest
 from decentra.devices.plan import DevicePlan
-from decentra.swarm.callback import Evaluator
+from decentra.models.hf.types import Model
+from decentra.runtime import activity
+from decentra.swarm.callback import SwarmCallback
+from decentra.swarm.trainer_swarm import TrainerSwarm
+from decentra.train.run import Run
 
 MAX_PASSAGE_TOKENS = 48
 # A story, an explanation and an argument, written for decentra so that no model has seen them.
@@ -64,24 +68,74 @@ class GeneralTextLoss:
         return float(cross_entropy(predictions, tokens_BT[:, 1:].flatten()))
 
 
-def make_evaluator(trainer: SFTTrainer, manifest: Manifest, plan: DevicePlan | None) -> Evaluator:
-    """Returns an `Evaluator` for the held-out loss and, if the model is pretrained, forgetting.
+class RecipeSwarmCallback(SwarmCallback):
+    """A `SwarmCallback` that also evaluates the base model and measures forgetting.
 
     Args:
         trainer: The trainer, whose `eval_dataset` contains the held-out rows.
-        manifest: The run's immutable configuration.
+        run: The run to join.
         plan: The device and precision settings used to load the model, if known.
+        **options: Keyword arguments for `TrainerSwarm`.
     """
-    held_out: Any = trainer.eval_dataset
-    num_held_out_rows = len(held_out or ())
 
-    def held_out_loss() -> float | None:
-        return float(trainer.evaluate()["eval_loss"]) if num_held_out_rows else None
+    def __init__(
+        self, trainer: SFTTrainer, run: Run, plan: DevicePlan | None, **options: Any
+    ) -> None:
+        super().__init__(run.invite, **options)
+        manifest = run.manifest
+        held_out: Any = trainer.eval_dataset
+        self._trainer = trainer
+        self._num_held_out_rows = len(held_out or ())
+        self._general_loss = GeneralTextLoss(trainer) if manifest.model.is_pretrained else None
+        self._starts_as_base = manifest.model.has_new_adapter or manifest.is_from_scratch
+        is_sensitive = manifest.is_sensitive_to_bits
+        self._num_frozen_bits = plan.workload.bits if plan and is_sensitive else None
+        self._has_tried_base = True  # `_join` evaluates the base model
 
-    return Evaluator(
-        held_out_loss=held_out_loss,
-        general_loss=GeneralTextLoss(trainer) if manifest.model.is_pretrained else lambda: None,
-        num_held_out_rows=num_held_out_rows,
-        has_base_weights=manifest.model.has_new_adapter or manifest.is_from_scratch,
-        num_frozen_bits=plan.workload.bits if plan and manifest.is_sensitive_to_bits else None,
-    )
+    def _join(self, swarm: TrainerSwarm, *, has_trained: bool) -> None:
+        """Joins the run, and evaluates the base model if its weights are available.
+
+        In full-parameter training, a peer that joins late never has the base weights.
+        """
+        swarm.figures.update(
+            num_held_out_rows=self._num_held_out_rows, num_frozen_bits=self._num_frozen_bits
+        )
+        if self._starts_as_base and not has_trained:
+            self._evaluate_base(swarm)
+            swarm.join()
+        else:
+            swarm.join()
+            with swarm.evaluations.initial_weights() as has_initial_weights:
+                if has_initial_weights:
+                    self._evaluate_base(swarm)
+
+        # A sync run may be validating the current round, which this peer's first step may complete.
+        if swarm.is_sync and swarm.evaluations.is_due:
+            self._evaluate_run_weights(swarm)
+
+    def _prepare_evaluation(
+        self, swarm: TrainerSwarm, model: Model, args: TrainingArguments
+    ) -> None:
+        if args.do_eval:
+            super()._prepare_evaluation(swarm, model, args)
+            return
+        with swarm.evaluations.run_weights() as has_run_weights:
+            if has_run_weights:
+                swarm.evaluations.record(None, self._measure_general_loss())
+
+    def _evaluate_base(self, swarm: TrainerSwarm) -> None:
+        with activity.step("evaluating the base model"):
+            swarm.evaluations.initial_loss = self._measure_held_out_loss()
+            swarm.figures.update(initial_general_loss=self._measure_general_loss())
+
+    def _evaluate_run_weights(self, swarm: TrainerSwarm) -> None:
+        with swarm.evaluations.run_weights() as has_run_weights:
+            if has_run_weights:
+                held_out_loss = self._measure_held_out_loss()
+                swarm.evaluations.record(held_out_loss, self._measure_general_loss())
+
+    def _measure_held_out_loss(self) -> float | None:
+        return float(self._trainer.evaluate()["eval_loss"]) if self._num_held_out_rows else None
+
+    def _measure_general_loss(self) -> float | None:
+        return None if self._general_loss is None else self._general_loss()

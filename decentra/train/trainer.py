@@ -34,9 +34,8 @@ from decentra.models.scratch import training_loss
 from decentra.runs.cache import run_state_dir
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
-from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.trainer_swarm import TrainerSwarm
-from decentra.train.evaluation import make_evaluator
+from decentra.train.evaluation import RecipeSwarmCallback
 from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.optimizer_state import OptimizerStateCallback
 from decentra.train.replay import Replay, ReplayCallback
@@ -157,8 +156,10 @@ class SwarmTrainer(SFTTrainer):
             if self.manifest.is_sync:
                 self._own_steps = self.args.max_steps
                 self.args.max_steps = ENDLESS_STEPS
-            self.swarm_callback = SwarmCallback(
-                run.invite,
+            self.swarm_callback = RecipeSwarmCallback(
+                self,
+                run,
+                plan,
                 total_steps=None,
                 num_rows=None if stream else len(self.train_dataset),
                 steps_per_epoch=self.steps_per_epoch,
@@ -166,7 +167,6 @@ class SwarmTrainer(SFTTrainer):
                 max_held_experts=None if plan is None else plan.max_held_experts,
                 **swarm_options,
             )
-            self.swarm_callback.evaluator = make_evaluator(self, self.manifest, self.plan)
             self.add_callback(self.swarm_callback)
             self.add_callback(OptimizerStateCallback(self.swarm_callback, self.manifest.run_id()))
             if self.manifest.counts_routed_tokens:

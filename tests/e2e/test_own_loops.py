@@ -368,7 +368,7 @@ def train_with_early_stopping(
         eval_steps=5,
         save_steps=5,
         load_best_model_at_end=True,
-        seed=7,
+        data_seed=7,
         learning_rate=0.3,
         report_to=[],
         disable_tqdm=True,
@@ -386,10 +386,37 @@ def train_with_early_stopping(
 
 
 @pytest.mark.trial
+@pytest.mark.parametrize("seed", [42, 7])  # 42 is the default
+def test_peers_with_the_same_seed_and_data_read_it_in_different_orders(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.root / "state"))
+    run = create_and_serve(cluster, unequal_peers.make_model(), inner_steps=5)
+    orders = []
+    for name in ("anna", "ben"):
+        args = transformers.TrainingArguments(
+            output_dir=str(cluster.root / name),
+            max_steps=8,
+            seed=seed,
+            report_to=[],
+            disable_tqdm=True,
+            use_cpu=True,
+        )
+        dataset = RecordingDataset(unequal_peers.training_rows("a"))
+        callback = decentra.SwarmCallback(run.invite, name=name)
+        model = unequal_peers.make_model()
+        transformers.Trainer(model, args, train_dataset=dataset, callbacks=[callback]).train()
+        orders.append(dataset.read_indices[:64])
+
+    assert orders[0] != orders[1]
+    run.host.interrupt()
+
+
+@pytest.mark.trial
 def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A Trainer with its own seed also reads its rows in the same order as outside a run."""
+    """A Trainer with a `data_seed` also reads its rows in the same order as outside a run."""
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.root / "state"))
     rows = unequal_peers.training_rows("a")
     dataset_alone = RecordingDataset(rows)
