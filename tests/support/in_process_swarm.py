@@ -122,14 +122,14 @@ async def start_training(
 ) -> None:
     """Lets the loop train all fragments, from these weights or else from those that it has.
 
-    The folder of the run serves as the peer's state directory.
+    If the layout is from `layout_of`, the folder of the run serves as the peer's state directory.
     """
 
     async def fetch_frozen() -> Path:
         return _frozen_files[layout.unshared]
 
-    run_folder = _frozen_files[layout.unshared].parent
-    proxy.start(layout, seed=1, state_dir=str(run_folder))
+    frozen_file = _frozen_files.get(layout.unshared)
+    proxy.start(layout, seed=1, state_dir="" if frozen_file is None else str(frozen_file.parent))
     await proxy.provide_frozen(fetch_frozen)
     await proxy.set_trained(frozenset(fragment.id for fragment in layout.fragments))
     for fragment, values_N in (weights or {}).items():
