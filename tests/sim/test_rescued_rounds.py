@@ -165,6 +165,26 @@ async def test_a_shorter_copy_never_evicts_a_longer_one() -> None:
 
 
 @on_virtual_time
+async def test_a_copy_of_the_same_round_is_replaced_with_a_notice() -> None:
+    world = hosted(ANNA, step_s=3.0)
+    join(world, ANNA)
+    await world.until_rounds(1)
+    backup = world.backup()
+    copies = []
+    for _ in range(2):
+        await world.until(lambda: world.state.num_rounds == 4)
+        await restore_without_anna(world, backup)
+        await bring_anna_back(world)
+        copies += world.machines[ANNA].disk.copies
+
+    first, second = copies
+    assert first.num_rounds == second.num_rounds
+    assert first.commit != second.commit
+    notices = [event["reason"] for event in world.events_of(ANNA, "weights-rescued")]
+    assert sum("replaced" in notice for notice in notices) == 1
+
+
+@on_virtual_time
 async def test_a_full_disk_delays_the_peer_and_loses_no_weights() -> None:
     world = await start_run(ANNA)
     backup = world.backup()
