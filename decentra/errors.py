@@ -216,7 +216,7 @@ def describe_error(error: BaseException | str) -> str:
         return str(error)
     if isinstance(error, TimeoutError):
         return "timed out while waiting for a response"
-    return f"an error without a message ({type(error).__name__})"
+    return f"unknown error ({type(error).__name__})"
 
 
 def without_invites(text: str) -> str:

@@ -81,12 +81,12 @@ class AccessControl:
         port = context.peer().rpartition(":")[2]
         connection = self._listener.connection_from(int(port)) if port.isdecimal() else None
         if connection is None or connection.is_aborted:
-            raise Unreachable("this connection has ended; connect to the service's port again")
+            raise Unreachable("the connection is closed; reconnect to the service's port")
         if not connection.is_admitted:
             connection.num_calls += 1
         if not connection.is_admitted and connection.num_calls > MAX_UNADMITTED_CALLS:
             connection.abort()
-            raise Unreachable("too many calls without credentials; connect again")
+            raise Unreachable("too many unauthenticated calls; reconnect")
 
         began_s = time.thread_time()
         metadata = dict(context.invocation_metadata() or ())

@@ -5,7 +5,7 @@ self-signed, and the run key (the organiser's signing key) signs the certificate
 client sends no credentials, token or run id until it has verified that signature.
 
 If the host is not directly reachable, the connection is tunnelled through a libp2p relay or an HTTP
-proxy. The code calls such a tunnel a pipe.
+proxy (see `Pipes`).
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class PinnedChannel:
 
     def sign_fresh(self, key: Keypair | None, statement: Any) -> bytes:
         """Signs a statement with a short expiry (in service time) to limit replay attacks."""
-        assert key is not None, "a client without a key can only read"
+        assert key is not None, "a client without a key is read-only"
         expires_at_s = self.wall() + self.clock_offset_s + limits.FRESH_S
         return sign_statement(key, self.run, statement, expires_at_s)
 
@@ -126,7 +126,7 @@ class PinnedChannel:
             while (frame := await self._read_frame(call)) is not grpc.aio.EOF:
                 num_bytes += len(frame)
                 if num_bytes > MAX_ANSWER_BYTES:
-                    detail = f"expected an answer of {MAX_ANSWER_BYTES} bytes at most"
+                    detail = f"expected a response of at most {MAX_ANSWER_BYTES} bytes"
                     raise RejectedPayload("size", detail, peer=self.address)
                 messages.extend(parse_service_frame(frame))
         finally:
@@ -161,9 +161,9 @@ async def open_channel(
         addresses: Candidates, as `host:port` or relayed addresses.
         trust: Verifies that the service belongs to the run.
         wall: Returns this machine's Unix time.
-        pipes: Provides connections to relayed addresses.
-        proxy_pipes: Provides connections through the HTTP proxy. Used if a proxy is configured and
-            the direct connection fails or stalls.
+        pipes: The tunnels to relayed addresses.
+        proxy_pipes: The tunnels through the HTTP proxy. Used if a proxy is configured and the
+            direct connection fails or stalls.
         term: Identifies the newest known host process, like a term in Raft. Hosts from before the
             latest failover are skipped.
 
@@ -176,7 +176,7 @@ async def open_channel(
     """
     if not addresses:
         raise ConfigError(
-            "no address of an averaging service is known; give one, or an invite that has one"
+            "no averaging service address is known; pass one, or use an invite that contains one"
         )
     has_relay = any(map(is_relayed, addresses))
 
@@ -300,7 +300,8 @@ async def _pin(
         certificate = trust.check_certificate(signed_certificate)
     except (Refused, RejectedPayload) as error:
         raise IntegrityError(
-            f"the averaging service at {address} has no valid certificate of the run key: {error}"
+            f"the averaging service at {address} has no valid certificate signed by the run key: "
+            f"{error}"
         ) from None
     if certificate.tls_fingerprint != fingerprint:
         raise IntegrityError(

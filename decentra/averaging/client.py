@@ -350,7 +350,7 @@ class AveragingClient:
         signed_log.extend(_entries_in(messages))
         views = [message for message in messages if isinstance(message, SwarmView)]
         if not views or not signed_log.tail or not isinstance(messages[-1], Diagnostics):
-            detail = "the status reply lacks the log, the peer list or the diagnostics"
+            detail = "the status reply is missing the log, the peer list or the diagnostics"
             raise RejectedPayload("malformed", detail, peer="the averaging service")
         return RunStatus(signed_log.state, merge_views(views), messages[-1])
 

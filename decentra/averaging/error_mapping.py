@@ -44,7 +44,7 @@ async def server_errors(context: Any, on_bug: Callable[[Exception], None]) -> As
         return  # A write failed, so the client has disconnected and needs no response.
     except Exception as error:
         on_bug(error)
-        detail = "the averaging service failed on this call; see the host's log for details"
+        detail = "the averaging service failed to handle this call; see the host's log for details"
         await context.abort(grpc.StatusCode.INTERNAL, detail)
 
 
@@ -62,7 +62,7 @@ def client_errors(address: str, call: Any = None) -> Iterator[None]:
         raise error_of(error.code(), error.details(), error.trailing_metadata(), address) from None
     except (grpc.aio.UsageError, asyncio.InvalidStateError):
         raise Unreachable(
-            f"the stream to the averaging service at {address} has ended; connect again"
+            f"the stream to the averaging service at {address} has ended; reconnect"
         ) from None
     except asyncio.CancelledError:
         # A cancelled call raises the same exception as a cancelled task. Only the task's
@@ -80,9 +80,7 @@ async def error_of_finished_call(call: Any, address: str) -> DecentraError:
     """Waits for the status of a streaming call, and returns an error explaining why it ended."""
     code = await call.code()
     if code == grpc.StatusCode.OK:
-        return Unreachable(
-            f"the averaging service at {address} has closed the stream; connect again"
-        )
+        return Unreachable(f"the averaging service at {address} has closed the stream; reconnect")
     return error_of(code, await call.details(), await call.trailing_metadata(), address)
 
 
@@ -110,6 +108,6 @@ def error_of(code: Any, details: str | None, metadata: Any, address: str) -> Dec
         detail = f"a message to or from {address} is too large: {detail}"
         return RejectedPayload("size", detail, peer=address)
     return Unreachable(
-        f"the averaging service at {address} does not answer ({code.name}: {detail[:300]}); "
-        "it may be down or restarting"
+        f"the averaging service at {address} is not responding ({code.name}: {detail[:300]}); it "
+        "may be down or restarting"
     )

@@ -5,9 +5,7 @@ already verified the organiser's signature on each command. A command takes effe
 the run log, the signed record of updates and membership changes.
 
 Terms:
-- order: an admin command.
 - stage: a phase of a run with its own training budget, learning rate and dataset.
-- roster: the trainers that each round of a synchronous run waits for.
 - excuse: to let rounds continue without a trainer until it reconnects.
 """
 
@@ -79,7 +77,7 @@ class OrderHandler:
                 if invited is not None and self.state.member_named(invited.name) is None:
                     return await self._revoke_invite(invited.invite)
                 return await self._revoke_peer(self._find_peer(subject))
-        raise Refused(f"this version has no command {kind!r}")
+        raise Refused(f"this version does not support the command {kind!r}")
 
     async def _stop(self, argument: str) -> str:
         if self.state.is_over:
@@ -90,11 +88,11 @@ class OrderHandler:
         if was_stopping and self.state.is_over:
             return (
                 "the run is over, and no longer waits for its peers or its host. If 'decentra "
-                "pull' finds no weights, 'decentra resume' lets the host look for them again"
+                "pull' finds no weights, 'decentra resume' makes the host try to fetch them again"
             )
         if was_stopping:
             return "the run was already ending, and no longer waits for its peers"
-        return f"the run ends: {reason}{_advise_on_cooldown(self.state)}"
+        return f"the run is ending: {reason}{_advise_on_cooldown(self.state)}"
 
     async def _resume(self) -> str:
         state = self.state
@@ -103,9 +101,9 @@ class OrderHandler:
         self._check_not_ending()
         if state.manifest.has_stages and state.progress == 1:
             raise Refused(
-                "the run has used its budget. To extend it, and keep this model for "
-                f"'decentra pull --round {state.num_rounds}': decentra stage RUN_DIR --extend "
-                f"--rounds {max(1, state.num_rounds)}"
+                "the run's budget is exhausted. To extend it, and keep this model for 'decentra "
+                f"pull --round {state.num_rounds}': decentra stage RUN_DIR --extend --rounds "
+                f"{max(1, state.num_rounds)}"
             )
         point = state.counts
         await self.submit(log.Resumed(point))
@@ -118,7 +116,7 @@ class OrderHandler:
         state = self.state
         staged = _decode_stage_order(argument)
         if not is_signed_stage(self.trust, staged):
-            raise Refused("expected a stage with the signature of the run key")
+            raise Refused("expected a stage signed with the run key")
         try:
             decode_stage(staged.plan).check_fits(state.manifest)
         except ConfigError as error:
@@ -135,7 +133,7 @@ class OrderHandler:
         if state.lr_factor != 1:
             answer += f". An earlier rollback multiplies its learning rate by {state.lr_factor:g}"
         if was_over:
-            answer += ". Peers join again with the same invite"
+            answer += ". Peers can rejoin with the same invite"
         return f"{answer}. 'decentra pull --round {number}' gets the weights from before it"
 
     async def _excuse(self, argument: str) -> str:
@@ -150,15 +148,15 @@ class OrderHandler:
         if was_waiting and self.state.may_merge:
             listed.append("the peers that have not joined yet")
         if not listed:
-            return "the run is not waiting for an absent peer; to skip a slow peer, give its name"
+            return "the run is not waiting for an absent peer; to skip a slow peer, pass its name"
         if self.state.is_stopping:
             return f"the run ends without the last evaluations of {', '.join(listed):.500}"
         if self.state.manifest.is_sync and not roster.expected(self.state):
             return (
-                f"all peers are excused ({', '.join(listed):.500}), so no round closes until one "
-                "of them starts 'decentra join' again, or a new peer joins"
+                f"all peers are excused ({', '.join(listed):.500}), so no round can complete until "
+                "one of them runs 'decentra join' again, or a new peer joins"
             )
-        return f"rounds continue without {', '.join(listed)}, until they connect again"
+        return f"rounds continue without {', '.join(listed)} until they reconnect"
 
     async def _allow(self, name: str) -> str:
         trainer = self._find_trainer(name)
@@ -220,7 +218,9 @@ class OrderHandler:
         excused = [each for each in state.participants.values() if each.is_excused]
         names = [each.name for each in excused if not roster.is_dismissed(state, each)]
         if names:
-            text += f". Still excused, so let them join first: {', '.join(names):.500}"
+            text += (
+                f". These peers are still excused and should join first: {', '.join(names):.500}"
+            )
         return text
 
     async def _revoke_peer(self, peer: PeerId) -> str:
@@ -300,7 +300,7 @@ def _decode_stage_order(argument: str) -> log.Staged:
     try:
         data = base64.b64decode(argument, validate=True)
     except ValueError:
-        raise Refused("expected a stage in base64") from None
+        raise Refused("expected a base64-encoded stage") from None
     signature, plan = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
     if len(plan) > MAX_ENCODED_BYTES:
         raise Refused(f"expected a stage of at most {MAX_ENCODED_BYTES} bytes, got {len(plan)}")
@@ -322,5 +322,5 @@ def _advise_on_cooldown(state: RunState) -> str:
 
 def _invite_id(text: str) -> str:
     if not is_invite_id(text):
-        raise Refused(f"expected the id of an invite, 16 hex digits, got {text[:40]!r}")
+        raise Refused(f"expected an invite id (16 hex digits), got {text[:40]!r}")
     return text

@@ -7,10 +7,8 @@ Terms:
 - run key: the organiser's signing key.
 - manifest: the run's immutable configuration.
 - log: the run's signed, append-only log of updates and membership changes.
-- admission: the signed credential that a peer receives when it joins.
 - frame: one gRPC message, which carries protocol messages or a chunk of data.
 - packet: a serialised, compressed delta or update.
-- blob: a content-addressed file, such as an update or a weight checkpoint.
 """
 
 from __future__ import annotations
@@ -266,7 +264,7 @@ class AveragingServer:
         return call.party or Party(self.service.host, has_budget=True)
 
     async def _unknown_method(self, _call: Call) -> None:
-        raise Refused("the averaging service has no such method")
+        raise Refused("unknown averaging service method")
 
     def _report_bug(self, error: Exception) -> None:
         trace = "".join(traceback.format_exception(error))
@@ -490,8 +488,8 @@ class AveragingServer:
                 mailbox.put(Rejected(error.reason, error.detail))
                 if num_malformed >= MAX_MALFORMED_FRAMES:
                     raise Refused(
-                        f"{num_malformed} messages of this stream were refused, "
-                        f"the last one: {error}"
+                        f"{num_malformed} messages on this stream were rejected; last error: "
+                        f"{error}"
                     ) from None
             else:
                 await self.service.deliver(mailbox, messages, call.charge)

@@ -130,24 +130,25 @@ async def fetch_certificate(address: str, timeout_s: float, pipe: Path | None = 
     except (OSError, UnicodeError) as error:
         if pipe is not None:
             raise Unreachable(
-                f"the connection to {address} opens, but no averaging service answers on it yet"
+                f"the connection to {address} is open, but the averaging service is not responding "
+                "yet"
             ) from None
-        reason = f"no answer within {timeout_s:g} s" if isinstance(error, TimeoutError) else error
-        advice = "is it running, is the port open and forwarded?"
+        reason = f"no response within {timeout_s:g} s" if isinstance(error, TimeoutError) else error
+        advice = "check that the host is running and that its port is open and forwarded"
         if scope_of(host) in (Scope.LOCAL_NETWORK, Scope.SHARED_NETWORK):
             advice = (
-                f"is it running? This address {describe_limit([address])}; "
-                "from elsewhere, ask the organiser for an invite with a public address"
+                f"check that the host is running. This address {describe_limit([address])}; from "
+                "elsewhere, ask the organiser for an invite with a public address"
             )
         raise Unreachable(
-            f"no averaging service answers at {address} ({reason}); {advice}"
+            f"cannot reach the averaging service at {address} ({reason}); {advice}"
         ) from None
 
     certificate_der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     writer.transport.abort()
     if TLS_NAME.encode() not in certificate_der:  # such as a router's own web page
         raise Unreachable(
-            f"something other than an averaging service answers at {address}; "
-            "is the port forwarded to the host?"
+            f"the server at {address} is not an averaging service; check that the port is "
+            "forwarded to the host"
         )
     return ssl.DER_cert_to_PEM_cert(certificate_der).encode()

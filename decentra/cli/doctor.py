@@ -73,9 +73,9 @@ def doctor(
     from decentra.runtime.event_loop import run_once
 
     if trains and invite_source is not None:
-        raise ConfigError("--train creates its own run; leave out the invite")
+        raise ConfigError("--train creates its own run; omit the invite")
     if device != "auto" and not trains:
-        raise ConfigError("--device is for --train; without it, all devices are listed")
+        raise ConfigError("--device requires --train; without it, all devices are listed")
 
     if trains:
         findings = _train(device)

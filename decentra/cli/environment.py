@@ -170,8 +170,8 @@ def use_fallback_home(arguments: Sequence[str]) -> None:
         raise PermissionError(errno.EACCES, reason, home)
     if is_new and chosen_dir is None:
         print(
-            f"this user's home directory cannot be used, so state and caches are in {home}; "
-            "use --dir to choose another folder",
+            f"the home directory is not usable, so state and caches are stored in {home}; use "
+            "--dir to choose another folder",
             file=sys.stderr,
         )
     os.environ["HOME"] = home

@@ -89,14 +89,14 @@ def _as_expected_error(error: Exception) -> DecentraError | OSError | None:
         return error
     if is_disk_full(error):
         path = getattr(error, "filename", None)
-        disk = f"the disk of {path}" if path else "the disk that this command writes to"
-        return DecentraError(f"{disk} is full, so the command has stopped. Free some space")
+        disk = f"the disk containing {path}" if path else "the disk that this command writes to"
+        return DecentraError(f"{disk} is full. Free some space and try again")
     if isinstance(error, OSError):
         return error
     if isinstance(error, ModuleNotFoundError) and str(error.name).split(".")[0] == "hivemind":
         return ConfigError(
-            "this command needs hivemind, which is not installed here: "
-            "use Linux, WSL2 or a Mac with Apple silicon"
+            "this command requires hivemind, which is not installed; use Linux, WSL2 or a Mac with "
+            "Apple silicon"
         )
     # Detect Click's usage errors by attribute, because some Typer versions vendor Click's classes.
     if hasattr(error, "format_message"):

@@ -139,9 +139,9 @@ def describe_costs(manifest: Manifest) -> dict[str, str]:
     download_s = forecast["late_download_s"]
     rows = {
         "round time": (
-            f"{_about(forecast['shortest_round_s'])} or more with {peers} and no open ports; "
-            f"the host's CPU needs {_about(forecast['host_cpu_s_per_round'])}, "
-            f"and its {uplink} {_about(host_round_s(manifest))}"
+            f"{_about(forecast['shortest_round_s'])} or more with {peers} and no open ports; the "
+            f"host's CPU needs {_about(forecast['host_cpu_s_per_round'])}, and its {uplink} needs "
+            f"{_about(host_round_s(manifest))}"
         ),
         "late join": (
             f"a new peer downloads up to {format_bytes(forecast['late_download_bytes'])}, "
@@ -252,8 +252,8 @@ def describe_fit(manifest: Manifest) -> str:
     try:
         plan = plan_device(machine, manifest, PlanRequest(num_experts=num_experts))
     except ConfigError as error:
-        return f"cannot train it: {error}"
-    text = f"can train it on {', '.join(plan.devices)}"
+        return f"cannot train this model: {error}"
+    text = f"can train this model on {', '.join(plan.devices)}"
     if manifest.is_adapter or manifest.has_experts:
         text += f", with frozen weights in {plan.workload.bits} bits"
     if num_experts < manifest.experts_per_peer:

@@ -1,6 +1,6 @@
 """`decentra simulate`: simulates a federated run on one machine, and compares it with baselines.
 
-Each compared training setup is called an arm. "together" is federated training, "pooled" is
+`--arms` selects the setups to compare. "together" is federated training, "pooled" is
 centralised training on all peers' data, and "alone" is local-only training on each peer's data.
 """
 
@@ -56,8 +56,8 @@ def simulate(
     test: Annotated[
         list[str] | None,
         typer.Option(
-            help="test data: give it once for all peers, or once for each --data; "
-            "default: the peers' held-out rows"
+            help="test data; pass it once for all peers, or once for each --data; default: the "
+            "peers' held-out rows"
         ),
     ] = None,
     split: Annotated[
@@ -109,9 +109,12 @@ def simulate(
 
     test = test or []
     if split is None and (by is not None or dirichlet is not None):
-        raise ConfigError("--by and --dirichlet need --split, the number of peers")
+        raise ConfigError("--by and --dirichlet require --split, the number of peers")
     if (split is None) == (len(data) == 1):
-        raise ConfigError("expected --data for each of several peers, or one --data with --split N")
+        raise ConfigError(
+            "at least two peers are required; pass --data once per peer, or one --data with "
+            "--split N"
+        )
     if len(test) not in (0, 1, len(data)):
         raise ConfigError(
             f"expected --test once, or once for each --data; got it {len(test)} times"
@@ -167,7 +170,7 @@ def _deal(
     peer_data = partition.write(data[0], folder / "train")
     if len(peer_data) < len(partition.names):
         raise DataError(
-            f"only {len(peer_data)} of {len(partition.names)} peers get rows of {data[0]}; "
+            f"only {len(peer_data)} of {len(partition.names)} peers receive rows from {data[0]}; "
             "split it among fewer peers"
         )
     for line in partition.describe_topics():

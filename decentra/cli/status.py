@@ -74,8 +74,8 @@ async def _fetch_snapshot(invite: Invite, run_dir: Path | None) -> RunReport:
             raise
         start = shell_command("decentra", "host", run_dir)
         raise Unreachable(
-            f"the host of {run_dir} does not answer. 'decentra pull' works without it. "
-            f"To start the host, run: {start}. Details: {error}"
+            f"the host of {run_dir} is not responding. 'decentra pull' works without the host. To "
+            f"start the host, run: {start}. Details: {error}"
         ) from None
 
 

@@ -163,7 +163,9 @@ class Manifest(FrozenConfig):
         else:
             self._check_async()
         if self.kind is RunKind.CUSTOM and self.inner != InnerSpec():
-            raise ValueError("inner: the peers of this run use their own optimizer; leave it out")
+            raise ValueError(
+                "inner: the peers of this run use their own optimizer; remove this section"
+            )
         if self.model.layout is not None:  # The experts are unknown before `decentra init` runs.
             self._check_experts()
             self._check_replay()
@@ -173,7 +175,7 @@ class Manifest(FrozenConfig):
         if self.inner.replay and not self.model.has_new_adapter:
             raise ValueError(
                 "inner.replay is only for runs that train a new adapter, because only their peers "
-                "have the base model; leave it out"
+                "have the base model; remove this setting"
             )
 
     def _check_sync(self) -> None:
@@ -189,7 +191,7 @@ class Manifest(FrozenConfig):
             if name.startswith("topk"):
                 raise ValueError(describe_wrong_mode(f"the sparse codec {name}", self.mode))
         if self.stop.epochs is None:
-            raise ValueError("stop.epochs: a sync run needs a number of epochs")
+            raise ValueError("stop.epochs: a sync run requires a number of epochs")
         if self.stop.num_slices > MAX_SLICES:
             raise ValueError(describe_wrong_mode(f"stop.rounds above {MAX_SLICES}", self.mode))
 
@@ -405,7 +407,7 @@ def describe_wrong_mode(setting: str, mode: Mode) -> str:
     other = "async" if mode == "sync" else "sync"
     return (
         f"{setting} is only for {other} runs, and this run is {mode}. "
-        f'Leave it out, or choose --mode {other} (in Swarm.create: mode="{other}")'
+        f'Remove it, or use --mode {other} (in Swarm.create: mode="{other}")'
     )
 
 

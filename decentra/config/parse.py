@@ -69,14 +69,14 @@ def read_toml_text(path: Path) -> str:
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(
-            f"{path}: cannot be read ({error.strerror}); give the path of a TOML file"
+            f"{path}: cannot be read ({error.strerror}); pass the path of a TOML file"
         ) from None
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     encoding = "utf-16" if is_utf16 else "utf-8-sig"
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: not TOML: {error}") from None
+        raise ConfigError(f"{path}: invalid TOML: {error}") from None
 
 
 def parse_toml(text: str, path: Path) -> dict[str, Any]:
@@ -84,7 +84,7 @@ def parse_toml(text: str, path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: not TOML: {error}") from None
+        raise ConfigError(f"{path}: invalid TOML: {error}") from None
 
 
 def parse_settings(assignments: Iterable[str]) -> dict[str, Any]:
@@ -133,19 +133,19 @@ def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:
     """
     if len(data) > MAX_MANIFEST_BYTES:
         raise ConfigError(
-            f"{where}: {len(data)} bytes, a manifest has at most {MAX_MANIFEST_BYTES}"
+            f"{where}: {len(data)} bytes exceeds the manifest size limit of {MAX_MANIFEST_BYTES}"
         )
     try:
         raw = json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{where}: not JSON: {error}") from None
+        raise ConfigError(f"{where}: invalid JSON: {error}") from None
     if not isinstance(raw, dict):
         raise ConfigError(f"{where}: expected a JSON object, got {type(raw).__name__}")
     found_format = raw.get("format", MANIFEST_FORMAT)
     if found_format != MANIFEST_FORMAT:
         raise VersionMismatch(
-            f"{where}: expected format {MANIFEST_FORMAT}, got {found_format!r:.20}, so "
-            "another version of decentra made this run. Pull its model with that version, and "
+            f"{where}: expected format {MANIFEST_FORMAT}, got {found_format!r:.20}, so this run "
+            "was created by another version of decentra. Pull its model with that version, and "
             "start a new run with 'decentra init NEW --model FOLDER'"
         )
     return parse_config(Manifest, raw, where).written_as(data)

@@ -156,9 +156,9 @@ class PeerConfig(_LinkConfig):
     @model_validator(mode="after")
     def _check(self) -> PeerConfig:
         if self.columns is not None and not self.data:
-            raise ValueError("columns applies only to this peer's own rows: give them with --data")
+            raise ValueError("columns requires local training data; pass it with --data")
         if self.eval_data and not self.data:
-            raise ValueError("eval_data requires this peer's own rows: give them with --data")
+            raise ValueError("eval_data requires local training data; pass it with --data")
         if NO_EVAL_DATA in self.eval_data and len(self.eval_data) > 1:
             raise ValueError(f"eval_data: expected either files or '{NO_EVAL_DATA}', got both")
         return self

@@ -116,7 +116,7 @@ class StageSpec(FrozenConfig):
         encoded = zlib.compress(self.model_dump_json().encode(), level=9)
         if len(encoded) > MAX_ENCODED_BYTES:
             raise ConfigError(
-                f"--dataset: its list of files takes {len(encoded):,} bytes, but the limit is "
+                f"--dataset: the file list takes {len(encoded):,} bytes, but the limit is "
                 f"{MAX_ENCODED_BYTES:,}, or about 1,000 files. Choose a smaller --dataset-config"
             )
         return encoded
@@ -131,8 +131,8 @@ class StageSpec(FrozenConfig):
             return
         if manifest.dataset is None:
             raise ConfigError(
-                "--dataset: the peers of this run train on their own files, so it cannot switch "
-                "to public data. Start a new run from the pulled model instead"
+                "--dataset: the peers of this run train on their own files, so the run cannot "
+                "switch to a public dataset. Start a new run from the pulled model instead"
             )
         if self.dataset.is_plain_text != manifest.dataset.is_plain_text:
             expected = "plain text" if manifest.dataset.is_plain_text else "chats or questions"

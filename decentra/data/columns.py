@@ -3,7 +3,7 @@
 Each column that is used for training has a role: prompt, answer, system, messages or text. In known
 formats, such as Alpaca, the column names determine the roles. For other datasets, this module
 guesses the roles and raises an error that suggests a `--columns` option. It avoids suggesting a
-column of bad answers, such as the rejected answers in preference data.
+column of rejected responses from preference data.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ def check_columns(
         needs_text: True if the model has no chat template. Only the `text` role is then suggested.
 
     Raises:
-        DataError: If a column in `columns` is missing, if good and bad answers cannot be
-            distinguished, or if the format is unknown and no roles can be suggested.
+        DataError: If a column in `columns` is missing, if chosen and rejected responses cannot
+            be distinguished, or if the format is unknown and no roles can be suggested.
         UnclearColumns: If `columns` is None and the format is unknown or ambiguous.
     """
     names = list(cells)
@@ -74,16 +74,16 @@ def check_columns(
         return
     if rivals := _find_rival_answers(cells):
         raise DataError(
-            f"{found}; {', '.join(rivals):.200} may hold both good and bad answers. Save "
-            "preference data with the columns prompt, chosen and rejected, which peers/dpo.py "
-            "also reads. For other data, add --columns with the roles prompt and answer"
+            f"{found}; {', '.join(rivals):.200} may contain both chosen and rejected responses. "
+            "Save preference data with the columns prompt, chosen and rejected, which peers/dpo.py "
+            "also reads. For other data, pass --columns prompt=COLUMN,answer=COLUMN"
         )
 
     roles = _guess_text(cells) if needs_text else _guess_roles(cells)
     if not roles:
         raise DataError(
             f"{found}; expected one example per row, with {EXPECTED_COLUMNS}. "
-            "For other names, add --columns with the roles prompt and answer"
+            "For other column names, pass --columns prompt=COLUMN,answer=COLUMN"
         )
     suggestion = ",".join(f"{role}={printable_name(name)}" for role, name in roles)
     if needs_text:
@@ -96,7 +96,11 @@ def check_columns(
 
 
 def is_unrelated(cells: Mapping[str, Any], columns: ColumnMap) -> bool:
-    """Returns whether to ignore `columns` because it does not apply to this known-format table."""
+    """Returns whether `columns` was meant for another file and should be ignored for this table.
+
+    One `--columns` option applies to all files. It is ignored only for a table that is in a known
+    format and is missing at least one of the mapped columns.
+    """
     is_present = [find_column(cells, name) is not None for name in columns.names]
     if all(is_present) or not _is_self_explanatory(cells):
         return False
@@ -124,7 +128,7 @@ def _without_metadata(names: Collection[str]) -> list[str]:
 
 
 def _find_rival_answers(cells: Mapping[str, Any]) -> list[str]:
-    """Returns the columns that may contain bad answers, or [] if the answer column is clear."""
+    """Returns the columns that may contain rejected responses, or [] if there is no ambiguity."""
     if preferences.find_pair(cells):
         return []
     if candidates := preferences.find_candidates(cells):
@@ -162,7 +166,7 @@ def _guess_text(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _guess_roles(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Returns suggested (role, column) pairs, or [] if the rows do not look like examples."""
+    """Returns suggested (role, column) pairs, or [] if the roles cannot be guessed."""
     names = _content_columns(cells)
     if is_chat(cells):  # Each row is a single message rather than a complete example.
         return []
@@ -194,11 +198,12 @@ def _guess_roles(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
 def _guess_answer(names: Sequence[str]) -> str | None:
     """Returns the most likely answer column, or None if the choice is ambiguous.
 
-    Guessing among several candidates could select a column of bad answers.
+    Guessing among several candidates could select a column of rejected responses.
     """
     harmless = [name for name in names if not preferences.is_bad_answer(name)]
     good_answer = preferences.find_good_answer(names)
-    # If there is no bad-answer column, a column such as `correct` is a rating, not an answer.
+    # A name such as `correct` is ambiguous. Next to a column of rejected responses, it holds the
+    # chosen response. Otherwise, it is assumed to hold a rating.
     if good_answer and (harmless != names or not preferences.is_feedback_name(good_answer)):
         return good_answer
     answers = _without_metadata(list(filter(_LIKELY_ANSWER.search, harmless)))

@@ -1,4 +1,4 @@
-"""Four small text corpora for the demo and for self-tests, called embedded domains in the code.
+"""Four small text corpora for the demo and for self-tests.
 
 The corpora are Python code, English prose, C++ headers and mathematical code. The text is read from
 the Python installation and from decentra's dependencies, so no data is bundled or downloaded. The
@@ -40,12 +40,12 @@ class DomainText:
 
 
 def embedded_domain_names() -> tuple[str, ...]:
-    """Returns the names of the embedded domains."""
+    """Returns the names of the demo corpora."""
     return tuple(_DOCUMENT_READERS)
 
 
 def write_domain(name: str, folder: Path, part: slice = slice(None)) -> Path:
-    """Writes the training text of an embedded domain to a file for `decentra join --data`.
+    """Writes the training text of a demo corpus to a file for `decentra join --data`.
 
     Args:
         name: One of `embedded_domain_names`.
@@ -67,7 +67,7 @@ def write_domain(name: str, folder: Path, part: slice = slice(None)) -> Path:
 def read_embedded_domain(
     name: str, num_bytes: int = DOMAIN_BYTES, held_out_bytes: int = HELD_OUT_BYTES
 ) -> DomainText:
-    """Returns the text of an embedded domain.
+    """Returns the text of a demo corpus.
 
     Args:
         name: One of `embedded_domain_names`.
@@ -75,17 +75,17 @@ def read_embedded_domain(
         held_out_bytes: The number of bytes at the end to hold out for evaluation.
 
     Raises:
-        DataError: If the domain is unknown, not installed or smaller than `num_bytes`.
+        DataError: If the corpus is unknown, not installed or smaller than `num_bytes`.
     """
     if name not in _DOCUMENT_READERS:
-        raise DataError(f"unknown embedded domain '{name}'; known: {', '.join(_DOCUMENT_READERS)}")
+        raise DataError(f"unknown demo corpus '{name}'; available: {', '.join(_DOCUMENT_READERS)}")
     text = bytearray()
     for document in _DOCUMENT_READERS[name]():
         text += document + b"\n"
         if len(text) >= num_bytes:
             break
     if len(text) < num_bytes:
-        raise DataError(f"embedded domain '{name}' has {len(text)} bytes; expected {num_bytes}")
+        raise DataError(f"demo corpus '{name}' has {len(text)} bytes; expected {num_bytes}")
 
     train_bytes = num_bytes - held_out_bytes
     return DomainText(
@@ -138,7 +138,7 @@ def _find_package(name: str, domain: str) -> Path:
     spec = importlib.util.find_spec(name)
     if spec is None or spec.origin is None:
         raise DataError(
-            f"embedded domain '{domain}' is read from the package {name}, "
+            f"demo corpus '{domain}' requires the package {name}, "
             f"which is not installed; pip install {name}"
         )
     return Path(spec.origin).parent

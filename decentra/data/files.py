@@ -86,7 +86,7 @@ def walk(folder: Path, report: RowReport) -> Iterator[Path]:
         if path.name.startswith("."):
             add_to_tally(report.unread, "hidden", str(path))
         elif is_system_file(path):
-            add_to_tally(report.unread, "left by the operating system or an editor", str(path))
+            add_to_tally(report.unread, "system or temporary file", str(path))
         elif not os.path.isdir(path) or is_saved_dataset(path):
             yield path
         elif path.is_symlink():

@@ -19,7 +19,7 @@ from decentra.config.dataset import MAX_HELD_OUT_ROWS
 from decentra.data.normalize import DataRow, normalize_row
 from decentra.errors import IntegrityError
 
-IS_HELD_OUT = "it is one of the run's held-out rows"
+IS_HELD_OUT = "one of the run's held-out rows"
 
 
 class _StoredRow(BaseModel):
@@ -54,7 +54,7 @@ def decode_held_out(data: bytes) -> list[DataRow]:
     except ValidationError as error:
         problem = error.errors()[0]["msg"]
         raise IntegrityError(
-            f"the run's held-out rows are malformed ({problem}); contact its organiser"
+            f"the run's held-out rows are malformed ({problem}); contact the organiser"
         ) from None
     rows = []
     for row in stored:

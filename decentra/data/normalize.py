@@ -4,8 +4,8 @@ The supported inputs are chats, Alpaca instructions, prompt-completion rows, pla
 preference pairs. For a preference pair, only the chosen answer is kept. For other layouts, the user
 assigns a role, such as prompt or answer, to each column with `--columns`.
 
-A row is skipped if a feedback column, such as `thumbs_up`, rates its answer as bad. Such a binary
-rating is called a vote. This module performs no I/O or tokenization.
+A row is skipped if a feedback column, such as `thumbs_up`, rates its answer as bad. This module
+performs no I/O or tokenization.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ def find_format(columns: Collection[str]) -> RowFormat | None:
 def find_non_votes(sample: Sequence[dict[str, Any]], columns: ColumnMap | None) -> set[str]:
     """Returns the columns that have feedback-like names but contain class labels or scores.
 
-    Such columns must not be interpreted as binary good/bad votes on the answer.
+    Such columns must not be interpreted as binary ratings of the answer.
 
     Args:
         sample: The first raw rows of a table.
@@ -166,7 +166,7 @@ def normalize_row(
         raw: The row as read from the file, which may have any type.
         origin: The file and line that the row was read from.
         columns: The column roles. By default, the roles are inferred from the known formats.
-        non_votes: The columns that must not be interpreted as votes. See `find_non_votes`.
+        non_votes: The columns that must not be treated as binary ratings (`find_non_votes`).
     """
     try:
         unused = _filled_cells(raw, columns)
@@ -182,7 +182,7 @@ def normalize_row(
     except UnusableRow as error:
         return DataRow(origin, skip_reason=str(error))
     except RecursionError:
-        return DataRow(origin, skip_reason="its lists or objects are nested too deeply")
+        return DataRow(origin, skip_reason="lists or objects are nested too deeply")
 
     if unused:
         notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")
@@ -229,8 +229,8 @@ def _check_feedback(
     answers = [turn for turn in values.get("messages", []) if turn["role"] == "assistant"]
     notes = preferences.check_feedback(unused, non_votes)
     for cells in objects + answers:
-        # A nested 0 or 1 could be a score rather than a vote, and `find_non_votes` classifies only
-        # top-level columns. Nested numbers are therefore never treated as votes.
+        # A nested 0 or 1 could be a score rather than a binary rating, and `find_non_votes`
+        # classifies only top-level columns. Nested numbers are therefore never treated as ratings.
         numbers = [key for key, value in cells.items() if type(value) in (int, float)]
         notes += preferences.check_feedback(cells, numbers)
     return list(dict.fromkeys(notes))
@@ -242,10 +242,10 @@ def _describe_mapped_answer(names: list[str], columns: ColumnMap) -> list[str]:
     if answer is None:
         return []
     if answer in preferences.find_candidates(names):
-        return [f"preference data: '{answer}' is used even where another answer is better"]
+        return [f"preference data: '{answer}' is used even if another answer is preferred"]
     good_answer = preferences.find_good_answer(names)
     if good_answer and preferences.is_bad_answer(answer):
-        return [f"preference data: --columns selects the worse answer instead of '{good_answer}'"]
+        return [f"preference data: --columns selects the rejected answer, not '{good_answer}'"]
     if answer == good_answer and any(map(preferences.is_bad_answer, names)):
         return [_describe_pair(answer)]
     return []

@@ -100,7 +100,7 @@ def check_text_type(file: str, column: Any) -> None:
     binaries = (types.is_binary, types.is_large_binary, types.is_binary_view)
     if not any(check(kind) for check in (*strings, *binaries, types.is_fixed_size_binary)):
         raise DataError(
-            f"{file}: expected strings, or bytes in UTF-8, in the column {column.name!r:.100}, "
+            f"{file}: expected strings or UTF-8 bytes in column {column.name!r:.100}, "
             f"got {kind!s:.100}; choose another column with --columns text=NAME"
         )
 
@@ -114,7 +114,7 @@ def _piece_of_document(cell: Any, offset_bytes: int) -> StoredPiece:
     cell = getattr(cell, "value", cell) if cell.is_valid else cell
     document = memoryview(cell.as_buffer() if cell.is_valid else b"")
     if offset_bytes == 0 and not _is_utf8(document):
-        return StoredPiece(skip_reason="its text is not UTF-8")
+        return StoredPiece(skip_reason="the text is not UTF-8")
     window = bytes(document[offset_bytes : offset_bytes + PIECE_BYTES + 1])
     end = len(window)
     if end > PIECE_BYTES:

@@ -4,7 +4,6 @@ Three layouts are recognised:
 
 - A *pair* is a chosen and a rejected answer in the same row.
 - *Feedback* is a column that rates the row's only answer, like `label` in TRL's KTO format.
-  A binary good/bad rating is called a *vote*.
 - *Candidates* are alternative answers whose column names do not indicate which answer is better,
   such as `response_a` and `response_b`.
 
@@ -110,7 +109,7 @@ def is_feedback_name(name: str) -> bool:
 
 
 def parse_vote(value: Any) -> bool | None:
-    """Parses a vote as True (such as "yes", 1 or "up") or False. Returns None for other values."""
+    """Parses a binary rating as True (such as "yes", 1 or "up") or False, or else returns None."""
     number = _parse_number(value)
     if number is not None:
         return number > 0 if number in (-1, 0, 1) else None
@@ -126,7 +125,7 @@ def check_feedback(cells: Mapping[str, Any], non_votes: Collection[str]) -> list
     Args:
         cells: The row's cells other than the answer, keyed by column name.
         non_votes: The columns that contain class labels or scores. A 0 in these columns is not
-            treated as a negative vote.
+            treated as a negative rating.
 
     Returns:
         Notes for the user that describe how the feedback was used.
@@ -156,11 +155,11 @@ def describe_ignored_feedback(name: str) -> list[str]:
     """
     if snake_case(name) == "label" or is_bad_answer(name):
         return []
-    return [f"answers are used regardless of their '{name}'; remove the rows with bad answers"]
+    return [f"answers are used regardless of their '{name}'; filter out low-quality rows first"]
 
 
 def holds_votes(values: Sequence[Any], answers: Sequence[str]) -> bool:
-    """Returns whether a column contains votes on the answers rather than scores or class labels.
+    """Returns whether a column contains binary ratings rather than scores or class labels.
 
     Args:
         values: The column's values in a sample of rows.

@@ -290,7 +290,7 @@ class DatasetReader:
             )
         block = Block.model_validate_json(answer)
         if block.error:
-            raise DataError(f"the run's dataset: {without_escapes(block.error)}")
+            raise DataError(f"cannot read the run's dataset: {without_escapes(block.error)}")
         result = []
         number = rows.start
         for piece in block.pieces:

@@ -88,7 +88,9 @@ def open_url(url: str, headers: dict[str, str] | None = None) -> Any:
         error.close()
         raise
     except ValueError as error:
-        raise DataError(f"{url:.200} is or redirects to an invalid URL: {error!r:.100}") from None
+        raise DataError(
+            f"{url:.200} is an invalid URL or redirects to one: {error!r:.100}"
+        ) from None
 
 
 class RemoteFile(io.RawIOBase):

@@ -84,8 +84,10 @@ class RowReport:
         return sum(tally.num_rows for tally in self.cut.values())
 
     def __str__(self) -> str:
-        lines = [f"rows: {self.num_read} read, {self.num_left_out} left out, {self.num_cut} cut"]
-        sections = {"left out": self.left_out, "cut": self.cut, "noted": self.notes}
+        lines = [
+            f"rows: {self.num_read} read, {self.num_left_out} left out, {self.num_cut} truncated"
+        ]
+        sections = {"left out": self.left_out, "truncated": self.cut, "noted": self.notes}
         for verb, tallies in sections.items():
             for reason, tally in tallies.items():
                 origins = tally.describe(MAX_PRINTED_ORIGINS)

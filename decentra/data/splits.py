@@ -39,7 +39,7 @@ def choose_split(location: str, splits: Sequence[str], wanted: str | None) -> st
     if (wanted or "train") in splits:
         return wanted or "train"
     if wanted is not None:
-        raise DataError(f"{location} has no split {wanted}; it has {', '.join(splits)}")
+        raise DataError(f"{location} has no split {wanted}; available splits: {', '.join(splits)}")
     candidates = [split for split in splits if _TRAINING.search(split)]
     if len(candidates) != 1:
         raise DataError(

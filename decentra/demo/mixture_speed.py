@@ -1,7 +1,7 @@
 """Benchmarks a training step of an MoE model, for `decentra doctor --train`.
 
 The benchmark compares decentra's MoE layers with the transformers implementation and with a plain
-matrix multiplication. It also times each strategy ("way") for batching the expert matmuls: `Loop`,
+matrix multiplication. It also times each strategy for batching the expert matmuls: `Loop`,
 `Tiles` and `Grouped`.
 
 Shape suffixes: B is the batch size and T is the sequence length.
@@ -73,7 +73,7 @@ def time_mixture(device: torch.device, dtype: torch.dtype) -> list[Finding]:
     )
     beside_transformers = (
         f"a step of {batches[0].numel()} tokens through 2 layers of {NUM_EXPERTS} experts takes "
-        f"{our_ms:.0f} ms with adapters, and {their_ms:.0f} ms in transformers without any"
+        f"{our_ms:.0f} ms with adapters, and {their_ms:.0f} ms in transformers without adapters"
     )
     has_kernel = dtype == torch.bfloat16 and has_grouped_kernel(device)
     ways: list[type[Grouping]] = [Loop, Tiles, Grouped] if has_kernel else [Loop, Tiles]
@@ -90,7 +90,7 @@ def _time_ways(model: PreTrainedModel, tokens_BT: Tensor, ways: list[type[Groupi
     times = []
     for way in (*ways, None):
         _choose_way(model, way)
-        name = "as chosen" if way is None else f"with {way.__name__}"
+        name = "with automatic selection" if way is None else f"with {way.__name__}"
         times.append(f"{1000 * _least_s(partial(_step, model, tokens_BT)):.0f} ms {name}")
     return f"{tokens_BT.numel()} tokens take {', '.join(times)}"
 

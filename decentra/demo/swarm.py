@@ -119,7 +119,9 @@ class _CrashScenario:
                 self._commit_at_restart = status["num_commits"]
                 self._enter(CrashPhase.RESTARTED, f"{name} is restarting and catching up")
         elif self.phase is CrashPhase.RESTARTED and last_contribution > self._commit_at_restart:
-            self._enter(CrashPhase.REJOINED, f"{name} is back: its deltas are being merged again")
+            self._enter(
+                CrashPhase.REJOINED, f"{name} has rejoined: its deltas are being merged again"
+            )
 
     def _have_all_joined(self, status: RunReport) -> bool:
         """Returns whether all peers have joined and are live.

@@ -183,7 +183,7 @@ async def _wait_for_end(host: ChildCommand, peers: list[ChildCommand]) -> ChildC
 
 def _describe_failure(process: ChildCommand) -> Finding:
     log = process.log_tail(NUM_LOG_LINES).replace(str(Path.home()), "~")
-    detail = f"process '{process.name}' failed or took too long. The end of its log:\n{log}"
+    detail = f"process '{process.name}' failed or timed out. The end of its log:\n{log}"
     return Finding("training", Level.FAIL, detail, _FIX)
 
 
@@ -199,8 +199,8 @@ def compare_peers(
         _judge(
             "training",
             tested["num_steps"] > 0 and loss < initial_loss,
-            f"{tested['num_steps']} steps, {duration_s:.0f} s in all; "
-            f"the held-out loss went from {initial_loss:.3f} to {loss:.3f}",
+            f"{tested['num_steps']} steps, {duration_s:.0f} s in total; the held-out loss went "
+            f"from {initial_loss:.3f} to {loss:.3f}",
         ),
         _judge(
             "weights",

@@ -103,7 +103,7 @@ def _check_gpu(manifest: Manifest) -> str:
         num_peers = math.ceil(manifest.model.num_experts / share)
         remedy = f"Use --num-experts {share} with --peers {num_peers} or more"
     elif manifest.model.is_pretrained and not manifest.is_adapter:
-        remedy += ", or leave out --full to train an adapter"
+        remedy += ", or omit --full to train an adapter"
     elif (manifest.model.bits or 0) > 4:
         remedy += ", or --bits 4"
     return (

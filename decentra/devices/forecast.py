@@ -7,7 +7,7 @@ measurements.
 
 A peer consists of a training process and a networking process, called the sidecar. The sidecar
 holds its own copy of the global model. In a mixture of experts (MoE), a peer may train only a
-subset of the experts, called its share, and keep the other experts frozen.
+subset of the experts and keep the other experts frozen.
 
 Terms:
     Fragment: A group of parameters that is synchronised as a unit.
@@ -689,6 +689,6 @@ def lr_warning(manifest: Manifest) -> str:
     if not (is_continued and is_large and lr > MAX_TUNING_LR):
         return ""
     return (
-        f"learning_rate is {lr:g}, and this run trains the weights of a pretrained model: "
-        f"above {MAX_TUNING_LR:g} this risks catastrophic forgetting; 2e-5 is a good start"
+        f"learning_rate is {lr:g}, but full fine-tuning risks catastrophic forgetting "
+        f"above {MAX_TUNING_LR:g}; try 2e-5"
     )

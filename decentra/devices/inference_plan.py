@@ -52,7 +52,7 @@ def plan_inference(machine: Machine, size: ModelSize) -> InferencePlan:
         if needed_bytes <= free_bytes:
             return plan
     raise ConfigError(
-        f"the model needs {format_gib(needed_bytes)} of memory, and {format_gib(free_bytes)} "
+        f"the model needs {format_gib(needed_bytes)} of memory, but only {format_gib(free_bytes)} "
         "are free. Close other programs, or use a machine with more memory"
     )
 

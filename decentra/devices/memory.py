@@ -43,8 +43,8 @@ def check_memory(manifest: Manifest, memory_bytes: int) -> None:
     free_bytes = free_memory_bytes()
     if memory_bytes > free_bytes:
         raise ConfigError(
-            f"run '{manifest.name}' needs {format_gib(memory_bytes)} of memory or more, "
-            f"and {format_gib(free_bytes)} are free. "
+            f"run '{manifest.name}' needs at least {format_gib(memory_bytes)} of memory, "
+            f"but only {format_gib(free_bytes)} are free. "
             "Close other programs, or use a machine with more memory"
         )
 

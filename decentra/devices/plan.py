@@ -16,7 +16,7 @@ Memory estimates can be too low, so each plan specifies a *fallback*: the next c
 needs less memory. Fallbacks use activation checkpointing. They are identified by an index that does
 not depend on the amount of free memory, so the index is still valid after a restart.
 
-A peer's expert share is the set of MoE experts that it trains. All other experts are frozen.
+In an MoE, a peer may train only a subset of the experts. All other experts are frozen.
 """
 
 from __future__ import annotations
@@ -187,7 +187,7 @@ def _count_fitting_experts(
 ) -> int:
     """Returns the maximum number of trainable experts that fit in memory with `plan`.
 
-    An expert share can grow during training, so every intermediate size must fit as well.
+    A peer can take over more experts during training, so every intermediate count must fit too.
     """
     for num_experts in range(plan.workload.num_experts, manifest.model.num_experts):
         grown = replace(plan, workload=replace(plan.workload, num_experts=num_experts + 1))
@@ -295,7 +295,7 @@ def _no_such_device(machine: Machine, name: str) -> ConfigError:
     if machine.visibility:
         return ConfigError(f"{message}. Devices are numbered from 0 within {machine.visibility}")
     if not devices:
-        return ConfigError(f"{message}. torch sees no accelerator; run 'decentra doctor'")
+        return ConfigError(f"{message}. torch found no accelerator; run 'decentra doctor'")
     return ConfigError(message)
 
 
@@ -443,7 +443,7 @@ def _bytes_on_device(manifest: Manifest, plan: DevicePlan) -> float:
 def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> ConfigError:
     remedies = ["shorter rows"]
     if (manifest.model.bits or 0) > 4:
-        remedies.append("fewer bits than the run has (--bits)")
+        remedies.append("a lower precision than the run's (--bits)")
     if manifest.model.size.expert_parameters:
         remedies.append("fewer experts (--num-experts)")
     if smallest.workload.num_local_ranks > 1:
@@ -463,11 +463,11 @@ def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> Config
 def _explain_devices(machine: Machine, request: PlanRequest, chosen: list[Accelerator]) -> str:
     granted = f", with {machine.visibility}" if machine.visibility else ""
     if request.device == "cpu":
-        return "it trains on the CPU, as asked"
+        return "training on the CPU, as requested"
     if not chosen:
-        return f"it trains on the CPU: torch sees no accelerator{granted}"
+        return f"training on the CPU: torch found no accelerator{granted}"
 
-    reason = f"it trains on {', '.join(map(describe_accelerator, chosen))}{granted}"
+    reason = f"training on {', '.join(map(describe_accelerator, chosen))}{granted}"
     unused = [each for each in machine.accelerators if each not in chosen]
     if unused and request.device == "auto" and request.num_ranks is None:
         reason += f"; {', '.join(map(describe_accelerator, unused))} would be a bottleneck"
@@ -481,17 +481,17 @@ def describe_accelerator(accelerator: Accelerator) -> str:
 
 def _explain_precision(plan: DevicePlan) -> str:
     if plan.precision == "fp16":
-        return "it computes in fp16 with loss scaling, because the device would emulate bf16"
-    return "it computes in bf16" if plan.precision == "bf16" else ""
+        return "using fp16 with loss scaling, because the device would emulate bf16"
+    return "using bf16" if plan.precision == "bf16" else ""
 
 
 def _explain_strategy(plan: DevicePlan, request: PlanRequest) -> str:
     if plan.strategy == "single":
         return ""
     if plan.strategy == "ddp":
-        return f"each of {plan.num_ranks} ranks holds the whole model (DDP)"
-    cause = "as asked" if request.strategy else "because it does not fit one device"
-    return f"{plan.num_ranks} ranks each hold a part of the model (FSDP2), {cause}"
+        return f"the model is replicated on {plan.num_ranks} ranks (DDP)"
+    cause = "as requested" if request.strategy else "because it does not fit on one device"
+    return f"the model is sharded across {plan.num_ranks} ranks (FSDP2), {cause}"
 
 
 def _explain_batch(plan: DevicePlan) -> str:
@@ -509,12 +509,12 @@ def _explain_frozen_weights(
     if plan.workload.place != "device":
         step_bytes = plan.accumulation_steps * offloaded_bytes(manifest, plan.workload)
         return (
-            "frozen experts do not fit the device, "
+            "frozen experts do not fit on the device, "
             f"so each step fetches up to {step_bytes / 1e9:.1f} GB of them, which is slow"
         )
     if plan.workload.bits < preferred.workload.bits and not request.bits:
         return (
-            f"frozen weights do not fit in {preferred.workload.bits} bits, "
+            f"frozen weights do not fit in memory at {preferred.workload.bits} bits, "
             "so a lower precision is used"
         )
     return ""

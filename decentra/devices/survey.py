@@ -143,5 +143,5 @@ def _check_device_for_each(num_ranks: int, usable: list[str]) -> None:
     if len(usable) < num_ranks:
         raise ConfigError(
             f"{num_ranks} ranks on this machine need a device each, "
-            f"but they can use only {', '.join(usable)}: start fewer, or use --device cpu"
+            f"but can use only {', '.join(usable)}; start fewer ranks, or use --device cpu"
         )

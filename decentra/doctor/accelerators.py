@@ -27,12 +27,14 @@ def check_accelerators() -> Finding:
         detail = f"{names} in {precision}{granted}"
         if not triton.is_triton_hidden():
             return Finding("device", Level.OK, detail)
-        detail += f"; Triton is off, since it needs {' and '.join(triton.missing_build_tools())}"
+        detail += (
+            f"; Triton is disabled because it requires {' and '.join(triton.missing_build_tools())}"
+        )
         fix = "training may be faster with Triton; on Ubuntu: sudo apt install gcc python3-dev"
         return Finding("device", Level.WARN, detail, fix)
 
-    detail = f"torch {torch.__version__} sees no accelerator{granted}, so training uses the CPU"
+    detail = f"torch {torch.__version__} found no accelerator{granted}, so training uses the CPU"
     if machine.visibility or not any(shutil.which(tool) for tool in _DRIVER_TOOLS):
         return Finding("device", Level.OK, detail)
-    fix = "this machine has a GPU driver: install the build of torch for it, from pytorch.org"
+    fix = "this machine has a GPU driver; install a matching torch build from pytorch.org"
     return Finding("device", Level.WARN, detail, fix)

@@ -61,7 +61,7 @@ def check_disk(state_dir: Path) -> list[Finding]:
         free_bytes = shutil.disk_usage(existing_dir).free
         tempfile.TemporaryFile(dir=existing_dir).close()
     except OSError as error:
-        detail = f"cannot write in {existing_dir}: {error.strerror}"
+        detail = f"cannot write to {existing_dir}: {error.strerror}"
         fix = "pass a writable folder with --dir, on a disk that has free space"
         return [Finding("disk", Level.FAIL, detail, fix)]
 
@@ -155,7 +155,7 @@ def check_keys(state_dir: Path) -> list[Finding]:
     for path in key_files:
         mode = path.stat().st_mode & 0o777
         if mode & 0o077:
-            detail = f"{path} has mode {mode:04o}, so others on this machine can use it"
+            detail = f"{path} has mode {mode:04o}, so other users of this machine can access it"
             problems.append(
                 Finding("key file", Level.FAIL, detail, shell_command("chmod", "600", path))
             )

@@ -42,12 +42,15 @@ NODE_START_TIMEOUT_S = 60.0
 _HIVEMIND = "'hivemind>=1.1.12,<1.2'"
 _ASK_FOR_INVITE = "ask the organiser for a new invite"
 _ASK_ABOUT_HOST = (
-    "ask the organiser whether 'decentra host' runs and its port is open; try another network"
+    "ask the organiser whether 'decentra host' is running and its port is open, or try another "
+    "network"
 )
-_ASK_ABOUT_PORT = "ask the organiser whether that port leads to the bootstrap node"
-_ASK_ABOUT_RELAY = "ask the relay's operator whether 'decentra bootstrap' runs there"
-_ASK_ABOUT_RELAYED_HOST = "the relay answers, so the host is down or offline; ask the organiser"
-_ASK_ABOUT_PROXY = "if the host runs, check HTTPS_PROXY, or ask the proxy's administrator"
+_ASK_ABOUT_PORT = "ask the organiser whether that port is forwarded to the bootstrap node"
+_ASK_ABOUT_RELAY = "ask the relay's operator whether 'decentra bootstrap' is running there"
+_ASK_ABOUT_RELAYED_HOST = (
+    "the relay is reachable, so the host is down or offline; ask the organiser"
+)
+_ASK_ABOUT_PROXY = "if the host is running, check HTTPS_PROXY, or ask the proxy's administrator"
 _DO_NOT_JOIN = (
     "do not join; this may be another service or another version, "
     "so ask the organiser over another channel"
@@ -170,7 +173,9 @@ def beside_working_service(findings: Sequence[Finding]) -> list[Finding]:
     has_working_node = any(finding.level is Level.OK for finding in others)
     if has_working_node or len(others) == len(findings):
         return others
-    detail = "no p2p port answers, and none is needed: all traffic uses the host's service port"
+    detail = (
+        "no p2p port is reachable, but none is needed: all traffic uses the host's service port"
+    )
     return [*others, Finding("bootstrap", Level.OK, detail)]
 
 
@@ -188,7 +193,7 @@ async def _check_bootstrap_node(multiaddress: str, node: GossipNode | None) -> F
             _, writer = await asyncio.open_connection(address.host, address.port)
         writer.transport.abort()
     except TimeoutError:
-        return _unreachable_node(f"{multiaddress} does not answer within {CONNECT_TIMEOUT_S:g} s")
+        return _unreachable_node(f"{multiaddress} did not respond within {CONNECT_TIMEOUT_S:g} s")
     except OSError as error:
         return _unreachable_node(f"{multiaddress}: {error.strerror or error}")
     latency = f"{1000 * (time.perf_counter() - start_s):.0f} ms"
@@ -294,7 +299,9 @@ async def check_proxy(services: Sequence[str], *, is_needed: bool) -> list[Findi
             return [Finding("proxy", Level.OK, f"{proxy} accepts CONNECT {address}")]
     if is_needed:
         return [failure("proxy", errors[0], _ASK_ABOUT_PROXY)]
-    return [Finding("proxy", Level.OK, f"not needed, as the host answers without it; {errors[0]}")]
+    return [
+        Finding("proxy", Level.OK, f"not needed, as the host is reachable without it; {errors[0]}")
+    ]
 
 
 def _fix_for_service_error(error: DecentraError, services: Sequence[str]) -> str:
@@ -303,11 +310,11 @@ def _fix_for_service_error(error: DecentraError, services: Sequence[str]) -> str
     if not isinstance(error, Unreachable):
         return _DO_NOT_JOIN
     if any(map(is_relayed, services)):
-        return "ask the organiser whether 'decentra host' and its relay both run"
+        return "ask the organiser whether 'decentra host' and its relay are both running"
     if widest_scope(services) in (Scope.LOCAL_NETWORK, Scope.SHARED_NETWORK):
         return (
             f"this invite {describe_limit(services)}. If you are there, ask the organiser whether "
-            "'decentra host' runs; if not, ask for an invite with a public address"
+            "'decentra host' is running; otherwise, ask for an invite with a public address"
         )
     return _ASK_ABOUT_HOST
 
@@ -315,7 +322,9 @@ def _fix_for_service_error(error: DecentraError, services: Sequence[str]) -> str
 def _check_token(invite: Invite, trust: TrustChain, now_s: float) -> Finding:
     run = f"run {invite.run_id[:12]}"
     if not invite.token:
-        return Finding("invite", Level.OK, f"{run}, no token: it works only if admission is open")
+        return Finding(
+            "invite", Level.OK, f"{run}, no token: the invite works only if admission is open"
+        )
     try:
         token = trust.check_token(invite.token, now_s)
     except Refused as error:
@@ -334,6 +343,6 @@ def check_clock(offset_s: float) -> Finding:
     direction = "behind" if offset_s > 0 else "ahead of"
     detail = f"{abs(offset_s):.1f} s {direction} the averaging service"
     if abs(offset_s) > MAX_CLOCK_SKEW_S:
-        detail += f", at most {MAX_CLOCK_SKEW_S:g} s are tolerated"
+        detail += f" (the limit is {MAX_CLOCK_SKEW_S:g} s)"
         return Finding("clock", Level.FAIL, detail, "sudo timedatectl set-ntp true")
     return Finding("clock", Level.OK, detail)

@@ -41,7 +41,7 @@ class OwnHost:
 
 def explain_silence(host: OwnHost) -> Finding:
     """Returns the finding for a host whose service does not respond even on the local machine."""
-    detail = f"the host is down: this run does not answer at port {host.port} of this machine"
+    detail = f"the host is down: this run is not responding on port {host.port} of this machine"
     return Finding("averaging service", Level.UNREACHABLE, detail, host.start_command)
 
 
@@ -54,26 +54,26 @@ async def check_reach(host: OwnHost, invite: Invite) -> Finding:
     if is_relayed(host.services[-1]):
         return await _check_relay(host.services[-1], invite)
     service = host.services[0]
-    ways = f"do one of these, the easiest first:\n{format_ways_out(host.port)}"
+    ways = f"try one of these (easiest first):\n{format_ways_out(host.port)}"
     limit = describe_limit(host.services)
     if widest_scope(host.services) is Scope.SHARED_NETWORK:
         return Finding(CHECK, Level.OK, f"the invite's address {service} {limit}")
     if limit:
-        detail = f"the host runs, but others cannot reach you from elsewhere: {service} {limit}"
-        return Finding(CHECK, Level.WARN, detail, f"for peers elsewhere, {ways}")
+        detail = f"the host is running, but remote peers cannot reach it: {service} {limit}"
+        return Finding(CHECK, Level.WARN, detail, f"for remote peers, {ways}")
 
     if await _answers(service, invite):
-        detail = f"the host answers at {service}; a firewall may still block other machines"
+        detail = f"the host is reachable at {service}; a firewall may still block other machines"
         return Finding(CHECK, Level.OK, detail)
     proof = "run 'decentra doctor INVITE' on a peer to confirm"
     if host.is_forwarded:
         _, public_port = split_address(service)
         detail = (
-            f"the host runs, and the router agreed to forward port {public_port}; "
-            f"{service} does not answer from inside the network, which is normal for many routers"
+            f"the host is running, and the router accepted a mapping for port {public_port}; "
+            f"{service} is unreachable from inside the network, which is normal for many routers"
         )
         return Finding(CHECK, Level.WARN, detail, proof)
-    detail = f"the host runs, but it seems that others cannot reach you: {service} does not answer"
+    detail = f"the host is running, but peers probably cannot reach it: {service} is not responding"
     fix = f"some routers only forward external connections, so {proof}. If it fails, {ways}"
     return Finding(CHECK, Level.UNREACHABLE, detail, fix)
 
@@ -81,14 +81,16 @@ async def check_reach(host: OwnHost, invite: Invite) -> Finding:
 async def _check_relay(service: str, invite: Invite) -> Finding:
     relay, _ = split_relayed(service)
     if not await _answers(service, invite):
-        detail = f"the host runs, but others cannot reach you through the relay {relay}"
-        fix = "ask its operator whether 'decentra bootstrap' runs there and prints this address"
+        detail = f"the host is running, but peers cannot reach it through the relay {relay}"
+        fix = (
+            "ask its operator whether 'decentra bootstrap' is running there and prints this address"
+        )
         return Finding(CHECK, Level.UNREACHABLE, detail, fix)
     limit = describe_limit([service])
     if limit:
-        detail = f"the host answers through the relay {relay}, which {limit}"
-        return Finding(CHECK, Level.WARN, detail, "for peers elsewhere, use a public relay")
-    return Finding(CHECK, Level.OK, f"the host answers through the relay {relay}")
+        detail = f"the host is reachable through the relay {relay}, which {limit}"
+        return Finding(CHECK, Level.WARN, detail, "for remote peers, use a public relay")
+    return Finding(CHECK, Level.OK, f"the host is reachable through the relay {relay}")
 
 
 async def _answers(service: str, invite: Invite) -> bool:

@@ -123,7 +123,7 @@ class Downloader:
             if not deadline.expired():
                 deadline.reschedule(first_chunk_at + timing.transfer_s(len(blob.data) - offset))
             if len(blob.data) > max_bytes:
-                raise RejectedPayload("size", f"expected {max_bytes} bytes at most", peer=source)
+                raise RejectedPayload("size", f"expected at most {max_bytes} bytes", peer=source)
 
         try:
             async with asyncio.timeout(timing.transfer_s(max_bytes)) as deadline:

@@ -6,7 +6,7 @@ in `protocol.requests`.
 
 A stream carries one request at a time and is reused afterwards. The transport authenticates both
 sides, and the first frame contains the caller's credentials. The server charges each caller's
-streams and CPU time to a quota, whose owner is called the holder.
+streams and CPU time to a quota.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from decentra.runtime.transport.budget import Budget
 
 MAX_INTRODUCTION_BYTES = 8 << 10  # Maximum input parsed from an unauthenticated caller.
 MAX_CHUNK_BYTES = log.MAX_ENTRY_BYTES + log.MAX_HEADER_BYTES
-# Inbound streams per quota holder. A peer needs eight for concurrent downloads and a few for other
+# Inbound streams per quota. A peer needs eight for concurrent downloads and a few for other
 # requests.
 MAX_HOLDER_STREAMS = 24
 STREAMS_PER_PLACE = 12  # The total stream limit grows by this much per allowed peer (`max_peers`).
@@ -109,7 +109,7 @@ class Exchange:
             num_bytes += max(len(chunk), log.MAX_HEADER_BYTES)
             if num_bytes > MAX_BATCH_BYTES:
                 raise RejectedPayload(
-                    "size", f"expected {MAX_BATCH_BYTES} bytes at most", peer=peer
+                    "size", f"expected at most {MAX_BATCH_BYTES} bytes", peer=peer
                 )
             chunks.append(chunk)
 

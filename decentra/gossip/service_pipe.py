@@ -5,8 +5,8 @@ example behind NAT, peers reach the service through a libp2p relay:
 
     gRPC client -> Unix socket -> p2p stream, direct or relayed -> the service's `Listener`
 
-Each tunnel (a "pipe") only copies bytes, so TLS remains end-to-end. Importing hivemind takes
-several seconds, so it is deferred until a relayed address is first used.
+Each tunnel only copies bytes, so TLS remains end-to-end. Importing hivemind takes several seconds,
+so it is deferred until a relayed address is first used.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ CONNECT_S = timing.CALL_S
 
 
 async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], None]) -> None:
-    """Passes each inbound pipe to the service as if it were a connection to the service's port.
+    """Passes each inbound tunnel to the service as if it were a connection to its port.
 
     Args:
         node: The host's p2p node.
@@ -56,7 +56,7 @@ async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], N
 
 
 class ServicePipes:
-    """The client side of the pipes. Uses a temporary p2p node until `use_node` is called."""
+    """The client side of the tunnels. Uses a temporary p2p node until `use_node` is called."""
 
     def __init__(self) -> None:
         self._node: GossipNode | None = None
@@ -77,18 +77,19 @@ class ServicePipes:
             await node.connect(host, [relayed], CONNECT_S)
         except Unreachable as error:
             raise Unreachable(
-                f"the host does not answer: {error}; check that the host and the relay are running"
+                f"the host is not responding: {error}; check that the host and the relay are "
+                "running"
             ) from None
         return await self._forwarder.socket_to(relayed)
 
     async def use_node(self, node: GossipNode) -> None:
-        """Uses `node` for new pipes and closes the temporary node along with its pipes."""
+        """Uses `node` for new tunnels and closes the temporary node along with its tunnels."""
         async with self._start_lock:
             self._node = node
             await self._own_node.aclose()
 
     async def close(self) -> None:
-        """Closes all pipes and the temporary node, if one was started."""
+        """Closes all tunnels and the temporary node, if one was started."""
         await self._forwarder.close()
         self._node = None
         await self._own_node.aclose()
@@ -102,7 +103,7 @@ class ServicePipes:
     async def _open_stream(self, relayed: str) -> StreamPair:
         node = self._node
         if node is None:
-            raise Unreachable("the pipes are closed")
+            raise Unreachable("the tunnels are closed")
         _, host = split_relayed(relayed)
         await node.connect(host, [relayed], CONNECT_S)
         stream = await node.daemon.open_stream(host, PROTOCOL, CONNECT_S)
@@ -114,8 +115,8 @@ async def _start_temporary_node(stack: AsyncExitStack) -> GossipNode:
         from decentra.gossip.p2p.node import GossipNode
     except ImportError as error:
         raise ConfigError(
-            f"this run's host is reached through a relay, which needs hivemind ({error}); "
-            "install it, on Windows in WSL2"
+            f"this run's host is reached through a relay, which needs hivemind ({error}); install "
+            "hivemind (on Windows, use WSL2)"
         ) from None
 
     folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="decentra-pipe-"))

@@ -310,8 +310,8 @@ async def open_storage_peer(
         agent = await open_peer(stack, access, config, run.host, events, host_blobs=blobs)
     except PortTaken:
         raise PortTaken(
-            f"the host's p2p port is in use ({listen[0]}), perhaps by another host or by "
-            "'decentra bootstrap'; give this host another one with --bootstrap-port (0: any)"
+            f"the host's p2p port is in use ({listen[0]}), perhaps by another host or by 'decentra "
+            "bootstrap'; choose another port with --bootstrap-port (0 for any free port)"
         ) from None
     if relay is not None:
         network: Any = agent.ports.network  # a storage peer always has a p2p node

@@ -132,7 +132,7 @@ async def open_endpoint(
         await forwarding.open(service_port, p2p_port, name)
     except (Unreachable, Refused) as error:
         can_forward = not isinstance(error, NoPublicAddress)
-        notice = f"No port was opened at the router: {error}."
+        notice = f"Could not open a port on the router: {error}."
         if choice.is_given:
             notice += f" Peers need a forwarded port or a tunnel at {service}."
         warning = _warning(choice, service, service_port, can_forward=can_forward)
@@ -159,7 +159,7 @@ def _describe_forwarding(forwarding: PortForwarding) -> str:
         f"at {forwarding.public_host} until this host stops (UPnP; --no-upnp turns this off)."
     )
     if not forwarding.has_lease:
-        notice += " If the host is killed, remove the forwarding on the router's page."
+        notice += " If the host is killed, remove the port mapping on the router's admin page."
     return notice
 
 
@@ -172,4 +172,4 @@ def _warning(choice: AddressChoice, service: str, port: int, *, can_forward: boo
     if is_intended:
         return warning
     ways = format_ways_out(port, can_forward=can_forward)
-    return f"{warning} For peers elsewhere, do one of these, the easiest first:\n{ways}"
+    return f"{warning} For remote peers, try one of these (easiest first):\n{ways}"

@@ -1,7 +1,7 @@
 """Maintains UPnP port forwarding on the router while the host is running.
 
-Two TCP ports are forwarded. Peers need the port of the averaging service, the gRPC server that
-coordinates the run. The p2p port, which the host's DHT bootstrap node uses, is optional.
+Two TCP ports are forwarded. The service port is required: it belongs to the averaging service, the
+gRPC server that coordinates the run. The p2p port of the host's DHT bootstrap node is optional.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class NoPublicAddress(Unreachable):
 
 
 class PortForwarding:
-    """The ports that a router forwards to this machine.
+    """Creates, renews and removes the router's port mappings for this machine.
 
     Args:
         find_router: Searches for the router, using this machine's address at the time of the call.
@@ -80,7 +80,7 @@ class PortForwarding:
                 router = await self._find_public_router(name)
                 await self._forward_service(router, service_port)
         except TimeoutError:
-            raise Unreachable(f"the router did not answer within {OPEN_S:g} s") from None
+            raise Unreachable(f"the router did not respond within {OPEN_S:g} s") from None
         with suppress(TimeoutError, Unreachable, Refused):  # `public_ports` shows the result
             async with asyncio.timeout_at(deadline_s):
                 await router.forward(p2p_port, p2p_port)
@@ -125,7 +125,7 @@ class PortForwarding:
                 await self._renew_at(await self._find_same_router())
         except (TimeoutError, Unreachable, Refused) as error:
             if not self._is_lost:
-                cause = str(error) or "the router does not answer"
+                cause = str(error) or "the router is not responding"
                 self._report(
                     f"{cause}; remote peers may be unable to reach this host, which will keep "
                     "retrying"
@@ -133,7 +133,7 @@ class PortForwarding:
             self._is_lost = True
             return
         if self._is_lost:
-            self._report("the router forwards the host's ports again")
+            self._report("port forwarding has been restored")
         self._is_lost = False
 
     async def _renew_at(self, router: UpnpRouter) -> None:
@@ -145,8 +145,8 @@ class PortForwarding:
                     await router.close_port(public_port)
             self._report(
                 f"this machine's address has changed from {self._router.local_host} to "
-                f"{router.local_host}; for peers in your own network, "
-                "start the host again and send its new invite"
+                f"{router.local_host}; for peers in your own network, restart the host and send "
+                "its new invite"
             )
         self._router = router
         for local_port, public_port in self.public_ports.items():
@@ -157,8 +157,8 @@ class PortForwarding:
         if public_host != self.public_host:
             self._report(
                 f"the router's address has changed from {self.public_host} to {public_host}; "
-                "unless the invite uses a dynamic DNS name, "
-                "start the host again and send its new invite"
+                "unless the invite uses a dynamic DNS name, restart the host and send its new "
+                "invite"
             )
             self.public_host = public_host
 
@@ -171,12 +171,16 @@ class PortForwarding:
                 await self._close_at(await self._find_same_router())
         except (TimeoutError, Unreachable):
             ports = " and ".join(map(str, self.public_ports.values()))
-            outlook = "it will expire" if self.has_lease else "remove it on the router's page"
-            self._report(f"the router did not stop forwarding TCP {ports}; {outlook}")
+            outlook = (
+                "the mapping will expire"
+                if self.has_lease
+                else "remove it on the router's admin page"
+            )
+            self._report(f"could not remove the port mapping for TCP {ports}; {outlook}")
 
     async def _close_at(self, router: UpnpRouter) -> None:
         for local_port, public_port in list(self.public_ports.items()):
-            with suppress(Refused):  # The mapping is gone or belongs to another machine.
+            with suppress(Refused):  # The mapping has expired or belongs to another machine.
                 await router.close_port(public_port)
             del self.public_ports[local_port]
 
@@ -189,7 +193,7 @@ class PortForwarding:
         assert self._router is not None
         router = await self._find_router()
         if router.device_id != self._router.device_id:
-            raise Unreachable("this machine is behind another router now")
+            raise Unreachable("this machine is now connected to a different router")
         router.lease_s = self._router.lease_s
         return router
 

@@ -45,14 +45,14 @@ class Guests:
 
     def __post_init__(self) -> None:
         if self.names and self.uses > 1:
-            raise ConfigError("an invite with a name is for one peer; give names or --uses")
+            raise ConfigError("a named invite is for one peer; pass either names or --uses")
         for name in self.names:
             if not name or names.clean(name) != name:
                 raise ConfigError(
                     f"expected names such as anna,ben, got {name[:40]!r}; try {names.clean(name)!r}"
                 )
         if len({names.skeleton(name) for name in self.names}) < len(self.names):
-            raise ConfigError(f"expected different names, got {', '.join(self.names)}")
+            raise ConfigError(f"names must be unique, got {', '.join(self.names)}")
 
     def tokens(self, expires_at_s: int = 0) -> list[Token]:
         """Returns a new token for each invite."""

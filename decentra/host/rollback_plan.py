@@ -51,13 +51,12 @@ def plan_rollback(
     """
     if to_round >= state.num_rounds:
         raise ConfigError(
-            f"--to: expected a round before the newest one, which is {state.num_rounds}, "
-            f"got {to_round}"
+            f"--to: expected a round before the latest round ({state.num_rounds}), got {to_round}"
         )
     if lr_factor is not None and state.manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
             "--lr-factor: the peers of this run set the learning rate in their custom training "
-            "loops. Leave it out, and ask them to lower the learning rate there"
+            "loops. Omit this option, and ask them to lower the learning rate there"
         )
     reachable = {point.round: point.weights for point in points if state.has_round(point)}
     if to_round not in reachable:

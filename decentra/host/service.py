@@ -1,14 +1,15 @@
-"""Starts the averaging service, the run's coordinator, from the files in a run directory.
+"""Starts the averaging service from the files in a run directory.
 
-This module imports neither torch nor hivemind, so the service is listening about a second after the
-process starts.
+The averaging service is the gRPC server that coordinates a run. This module imports neither torch
+nor hivemind, so the service is listening about a second after the process starts.
 
 Terms:
 - manifest: the run's immutable configuration.
 - log: the run's signed, append-only log of updates and membership changes.
 - run key: the organiser's private key, which signs the manifest and the service's certificate.
 - generation: a number in that certificate. It increases with each failover to a new host (a
-  take-over), and peers follow the host with the highest generation.
+  take-over). Peers follow the highest term (as in Raft, the tenure of one host process), and terms
+  are ordered by generation first.
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ SERVICE_KEY_FILE = "service.key"
 MANIFEST_FILE = "manifest.json"
 SIGNED_MANIFEST_FILE = "manifest.signed"
 
-# A first host's generation is this constant minus the Unix time in seconds. A take-over uses at
-# least the Unix time in milliseconds, so its generation is always higher.
+# The initial generation is this constant minus the Unix time in seconds, so it is lower for a host
+# that starts later (see `_own_generation`). After a take-over, the generation is at least the Unix
+# time in milliseconds, which is higher than any initial generation.
 MAX_FIRST_GENERATION = 1 << 33
 
 
@@ -56,7 +58,7 @@ class RunningService:
     """A running averaging service and its gRPC server.
 
     Attributes:
-        service: The coordinator and its log.
+        service: The service's logic and its log, without the transport layer.
         server: The gRPC server that exposes `service`.
         port: The port that the server listens on.
         service_task: The task that runs `service`. It exits only on an error, or when a newer host
@@ -78,7 +80,7 @@ async def averaging_service(
     listen: str,
     events: EventSink,
 ) -> AsyncIterator[RunningService]:
-    """Recovers a run from its log, and serves it until the context ends.
+    """Restores the run's state from its log, and runs the service until the context exits.
 
     Args:
         run: The run's directory.
@@ -90,7 +92,7 @@ async def averaging_service(
         ManifestMismatch: The manifest was edited after the run began.
         ConfigError: A key is missing or wrong, or the port is in use.
         IntegrityError: The log is damaged.
-        Superseded: Another host has taken the run over.
+        Superseded: Another host has taken over the run.
     """
     _check_manifest_unchanged(run, manifest)
     async with AsyncExitStack() as stack:
@@ -192,8 +194,8 @@ def _sign_credentials(run: RunDir, manifest: Manifest, certificate: Certificate)
     run_key = run.run_key()
     if folder.read(RUN_PUBLIC_KEY_FILE) not in (None, run_key.public):
         raise ConfigError(
-            f"{run.run_key_file} is not the key this run began with, so it does not match the "
-            "invites. Restore it from your backup"
+            f"{run.run_key_file} is not this run's original key and does not match its invites. "
+            "Restore it from your backup"
         )
     folder.replace(CERTIFICATE_FILE, sign_statement(run_key, manifest.run_id(), certificate))
     folder.replace(SIGNED_MANIFEST_FILE, sign_manifest(run_key, manifest))
@@ -210,9 +212,9 @@ def _check_manifest_unchanged(run: RunDir, manifest: Manifest) -> None:
     elif original != current:
         path = run.root / MANIFEST_FILE
         restore_command = shell_command("cp", run.host / MANIFEST_FILE, path)
-        advice = f"restore it: {restore_command}; or create a new run with 'decentra init'"
+        advice = f"to restore it: {restore_command}; or create a new run with 'decentra init'"
         raise ManifestMismatch(
             digest_of(current)[:12],
             digest_of(original)[:12],
-            what=f"{path} was changed after the run began ({advice}): it",
+            what=f"{path} was modified after the run started ({advice}). Its digest",
         )

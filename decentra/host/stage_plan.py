@@ -60,11 +60,9 @@ class StageRequest:
                 f"got {self.num_rounds}"
             )
         if self.learning_rate is not None and not 0 < self.learning_rate <= 1:
-            raise ConfigError(
-                f"--lr: expected a number above 0 and up to 1, got {self.learning_rate:g}"
-            )
+            raise ConfigError(f"--lr: expected a number in (0, 1], got {self.learning_rate:g}")
         if self.lr_floor is not None and not 0 <= self.lr_floor <= 1:
-            raise ConfigError(f"--lr-floor: expected a number from 0 to 1, got {self.lr_floor:g}")
+            raise ConfigError(f"--lr-floor: expected a number in [0, 1], got {self.lr_floor:g}")
         if not (num_amounts or has_dataset or self.learning_rate or self.lr_floor is not None):
             raise ConfigError(
                 "stage: pass --cooldown, --extend, --lr, --lr-floor or --dataset. "

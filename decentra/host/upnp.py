@@ -1,8 +1,9 @@
 """Discovers the router of a home network and sets up TCP port forwarding (UPnP IGD 1 and 2).
 
 The protocol is implemented by async-upnp-client. Any device on the network can respond to an SSDP
-search, so responses are untrusted. The library may only fetch a few small documents, and only from
-the responding address. The caller is responsible for the overall timeout.
+search, so responses are untrusted. This module therefore limits the number and size of the
+description documents that the library fetches, and only allows requests to the responding address.
+The caller is responsible for the overall timeout.
 """
 
 from __future__ import annotations
@@ -118,12 +119,12 @@ def _router_errors() -> Iterator[None]:
         yield
     except UpnpActionError as error:
         reason = _quoted(f"error {error.error_code}, {error.error_desc}")
-        raise Refused(f"the router refused ({reason})") from None
+        raise Refused(f"the router refused the request ({reason})") from None
     except TimeoutError:
-        raise Unreachable(f"the router did not answer within {REQUEST_S:g} s") from None
+        raise Unreachable(f"the router did not respond within {REQUEST_S:g} s") from None
     except Exception as error:  # The library raises arbitrary errors on malformed documents.
         reason = _quoted(f"{type(error).__name__}: {error}")
-        raise Unreachable(f"the router gave no usable answer ({reason})") from None
+        raise Unreachable(f"invalid response from the router ({reason})") from None
 
 
 def _quoted(text: str) -> str:
@@ -151,8 +152,8 @@ async def find_router(local_host: str, target: tuple[str, int] = SEARCH_TARGET) 
     try:
         transport, answers = await _start_search(local_host, target)
     except OSError as error:
-        reason = error.strerror or "it has no IPv4 address"
-        raise Unreachable(f"this machine cannot search for a router ({reason})") from None
+        reason = error.strerror or "no IPv4 address"
+        raise Unreachable(f"cannot start UPnP discovery ({reason})") from None
     with closing(transport):
         while True:
             try:
@@ -244,12 +245,12 @@ class _BoundedRequester(UpnpRequester):
     async def async_http_request(self, http_request: HttpRequest) -> HttpResponse:
         url = urlsplit(http_request.url)
         if url.scheme != "http" or url.netloc.partition(":")[0] != self._router_host:
-            raise ValueError("it refers to another machine")
+            raise ValueError("the device description points to another machine")
         if url.username is not None:
-            raise ValueError("it refers to a URL with a user name")
+            raise ValueError("the device description contains a URL with a user name")
         self._num_documents += http_request.method == "GET"
         if self._num_documents > MAX_DOCUMENTS:
-            raise ValueError(f"it has more than {MAX_DOCUMENTS} documents")
+            raise ValueError(f"the device description has more than {MAX_DOCUMENTS} documents")
 
         async with asyncio.timeout(REQUEST_S), aiohttp.ClientSession() as session:
             response = await session.request(

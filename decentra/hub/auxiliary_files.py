@@ -91,7 +91,7 @@ def small_files_to_fetch(manifest: Manifest) -> list[str]:
     num_bytes = sum(manifest.file_sizes.get(name, 0) for name in names)
     if num_bytes > MAX_SMALL_FILES_BYTES:
         raise IntegrityError(
-            f"run '{manifest.name}' has {num_bytes} bytes of files besides its weights; "
+            f"run '{manifest.name}' has {num_bytes} bytes of auxiliary files; "
             f"expected {MAX_SMALL_FILES_BYTES} at most. Contact its organiser"
         )
     return names

@@ -1,8 +1,8 @@
 """Downloads model files from the Hugging Face Hub into the local Hub cache.
 
 Only file names on the allowlist in `sanitiser` are downloaded, and file sizes are checked first.
-The contents are validated later, when they are loaded. Auxiliary files are the small files that
-accompany the weights, such as the tokenizer and the licence.
+The contents are validated later, when they are loaded. Auxiliary files are the files other than
+the weights, such as the tokenizer and the licence.
 
 The first request fetches the model config, and a failure of that request is reported immediately.
 Later requests are retried, so an outage only delays the download.
@@ -299,7 +299,7 @@ def _check_sizes(name: str, sizes: Mapping[str, int], max_bytes: int | None) -> 
     small_bytes = sum(small_sizes.values())
     if small_bytes > sanitiser.MAX_SMALL_FILES_BYTES:
         raise IntegrityError(
-            f"{name} has {small_bytes} bytes of files besides its weights; "
+            f"{name} has {small_bytes} bytes of non-weight files; "
             f"expected {sanitiser.MAX_SMALL_FILES_BYTES} at most"
         )
     total_bytes = sum(sizes.values())

@@ -119,7 +119,7 @@ class TensorFiles:
             if missing:
                 raise IntegrityError(
                     f"{folder}: {len(missing)} tensors listed in the index are missing, "
-                    f"such as {min(missing)}; fetch it again"
+                    f"such as {min(missing)}; download the model again"
                 )
             if not self._shard_by_tensor:
                 raise ConfigError(f"{folder}: its safetensors files contain no tensors")
@@ -176,7 +176,7 @@ def _open_shard(path: Path) -> Any:
         return safetensors.safe_open(path, framework="pt")
     except (safetensors.SafetensorError, OSError) as error:
         raise IntegrityError(
-            f"{path} is not a complete safetensors file ({error}); fetch it again"
+            f"{path} is not a complete safetensors file ({error}); download it again"
         ) from None
 
 
@@ -184,7 +184,7 @@ def _missing_shard_error(path: Path) -> ConfigError:
     folder = path.parent
     if (folder / "adapter_config.json").is_file():
         return ConfigError(f"{folder} is an adapter; see 'decentra model merge --whole'")
-    expected = f"expected {WEIGHTS_FILE} or {INDEX_FILE} with all its parts"
+    expected = f"expected {WEIGHTS_FILE} or {INDEX_FILE} with all its shards"
     if path.name == WEIGHTS_FILE:
         return ConfigError(f"{folder} has no model weights; {expected}")
     return ConfigError(f"{folder} is an incomplete download: {path.name} is missing; {expected}")

@@ -364,7 +364,7 @@ def _check_tokenizer(values: Json) -> None:
         isinstance(model.get(key), dict | list | None) for key in ("vocab", "merges")
     )
     if not has_tables:
-        raise IntegrityError(f"the model's {TOKENIZER_FILE} has no vocabulary; fetch it again")
+        raise IntegrityError(f"the model's {TOKENIZER_FILE} has no vocabulary; download it again")
 
 
 def _is_token(value: Any) -> bool:
@@ -430,7 +430,7 @@ def _filter_prompt_format(values: Json, dropped: list[str]) -> Json:
     if known.get("kind") not in get_args(PromptKind) or not has_flags:
         raise IntegrityError(
             f"the model's {PROMPT_FORMAT_FILE}: expected a valid 'kind' and boolean flags, "
-            f"got {known!r:.200}; fetch the model again"
+            f"got {known!r:.200}; download the model again"
         )
     return known
 

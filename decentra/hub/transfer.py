@@ -61,7 +61,7 @@ class HubFile:
         url: The download URL.
         num_bytes: The file size reported by the Hub.
         blob: The destination path in the cache. None for files that are left to the Hub client to
-            download, such as small files.
+            download, such as auxiliary files.
     """
 
     url: str

@@ -42,7 +42,7 @@ def write_modelfile(folder: Path) -> None:
         prompt_format = choose_format(folder, tokenizer)
         template = run_if_affordable(lambda: ollama_template(encoder, prompt_format))
     except ConfigError as error:
-        warnings.warn(f"no {MODELFILE} is written for Ollama: {error}", stacklevel=1)
+        warnings.warn(f"skipping the {MODELFILE} for Ollama: {error}", stacklevel=1)
         return
     _state_bos(folder, encoder)
     source = "." if _family(folder) in IMPORTED_BY_OLLAMA else f"./{GGUF_FILE}"

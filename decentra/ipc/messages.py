@@ -3,13 +3,12 @@
 The trainer is the process that runs the training loop, and its endpoint is
 `swarm.session.SidecarSession`. The sidecar is the process that does all networking, and its
 endpoint is `ipc.trainer_proxy.TrainerProxy`. Messages are sent over a Unix socket, as one line of
-JSON each. Weights are passed through shared memory, which holds one fp32 vector for each fragment
+JSON each. Weights are passed through shared memory, which holds one fp32 buffer for each fragment
 (a group of parameters that is synchronised as a unit). The trainer reads its messages only between
 two optimizer steps.
 
-"The run's weights" are the global model, as opposed to the trainer's local model. The manifest is
-the run's immutable configuration. A stage is a phase of a run with its own training budget,
-learning rate and dataset.
+The manifest is the run's immutable configuration. A stage is a phase of a run with its own training
+budget, learning rate and dataset.
 
     trainer                              sidecar
 
@@ -20,7 +19,7 @@ learning rate and dataset.
     FrozenCompared   ->
                         <- FrozenFetched     only if the trainer needs the run's frozen tensors
                         <- ForeignTensors    again whenever the peer's experts change
-                        <- TransferRequest   "load" the run's weights
+                        <- TransferRequest   "load" the global weights
     RequestServed    ->
                         <- Pace              again whenever the run's progress changes
                         <- StartTraining
@@ -48,13 +47,13 @@ learning rate and dataset.
     End
                         <- Pace              with `end_reason`: the loop evaluates once more
     TrainerFinished  ->                      not if the run ends first
-                        <- FinalWeights      only if the sidecar has the run's last weights
+                        <- FinalWeights      only if the sidecar has the final global weights
                         <- TransferRequest   "load" them
     RequestServed    ->
                         <- SidecarEnded      also at any earlier time, after an error
 
-The trainer owns a fragment's vector from the time a request lists that fragment until it responds.
-At all other times, the sidecar owns the vector. If the sidecar is killed, the trainer starts a new
+The trainer owns a fragment's buffer from the time a request lists that fragment until it responds.
+At all other times, the sidecar owns the buffer. If the sidecar is killed, the trainer starts a new
 one and restarts the protocol with `TrainerHello`.
 """
 
@@ -160,7 +159,7 @@ class SpareMemory:
 
 @dataclass(frozen=True)
 class RequestServed:
-    """Completes a `TransferRequest` or `EvaluationRequest`, returning its vectors to the sidecar.
+    """Completes a `TransferRequest` or `EvaluationRequest`, returning its buffers to the sidecar.
 
     Attributes:
         number: The request's sequence number.
@@ -228,7 +227,7 @@ class RunStages:
 
 @dataclass(frozen=True)
 class RunLayout:
-    """Describes the run's tensors. The shared memory holds one vector per fragment, in order."""
+    """Describes the run's tensors. The shared memory holds one buffer per fragment, in order."""
 
     TAG: ClassVar[str] = "layout"
     fragments: tuple[Fragment, ...]
@@ -258,7 +257,7 @@ class ForeignTensors:
 
 @dataclass(frozen=True)
 class StartTraining:
-    """Signals that the run's weights are loaded and training can start.
+    """Signals that the global weights are loaded and training can start.
 
     `seed` is this peer's seed for shuffling data, and `state_dir` is its state directory.
     """
@@ -279,9 +278,9 @@ class TransferRequest:
 
 @dataclass(frozen=True)
 class EvaluationRequest:
-    """Asks the trainer to evaluate the run's weights, and to respond when it is done.
+    """Asks the trainer to evaluate the global weights, and to respond when it is done.
 
-    The vectors of `fragments` hold the global model after round `round`, and `weights` is its hash.
+    The buffers of `fragments` hold the global model after round `round`, and `weights` is its hash.
     """
 
     TAG: ClassVar[str] = "evaluate"

@@ -193,7 +193,7 @@ def _check_shapes(ours: Mapping[str, Shape], theirs: Mapping[str, Shape]) -> Non
         tuple(examples),
         what="the model",
         remedy="Build the model as the organiser did, with the same layers frozen. Layers that "
-        "differ among peers have to be named in Swarm.create(..., personal=...)",
+        "differ among peers must be listed in Swarm.create(..., personal=...)",
     )
 
 
@@ -217,14 +217,15 @@ def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> Non
             "another base model's",
             "the run's",
             tuple(differing[:MAX_NAMED_TENSORS]),
-            what="the part of the model that is frozen",
-            remedy="Load the base model that the organiser loaded",
+            what="the frozen part of the model",
+            remedy="Load the same base model as the organiser",
         )
     if unrelated:
         raise ConfigError(
-            f"these frozen weights are not the run's: {', '.join(unrelated[:MAX_NAMED_TENSORS])}. "
-            "A layer that is missing from the checkpoint is initialised randomly in each process. "
-            "Load the organiser's weights for it, or create a run that trains it"
+            "these frozen weights do not match the run's: "
+            f"{', '.join(unrelated[:MAX_NAMED_TENSORS])}. A layer that is missing from the "
+            "checkpoint is initialised randomly in each process. Load the organiser's weights for "
+            "it, or create a run that trains it"
         )
 
 

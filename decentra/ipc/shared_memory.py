@@ -1,10 +1,10 @@
 """The shared memory that transfers weights between a trainer and its sidecar (networking) process.
 
-It holds one fp32 vector for each fragment, a group of parameters that is synchronised as a unit.
-The sidecar asks the trainer to perform transfers on a vector, mainly these:
-- "snapshot": copy the local model's weights into the vector.
-- "load": overwrite the weights with the vector. "load-packed" does so with quantized values.
-- "shift": add the vector to the weights.
+It holds one flat fp32 staging buffer for each fragment (a group of parameters that is synchronised
+as a unit). The sidecar asks the trainer to perform transfers on a buffer, mainly these:
+- "snapshot": copy the local model's weights into the buffer.
+- "load": overwrite the weights with the buffer. "load-packed" does so with quantized values.
+- "shift": add the buffer to the weights.
 
 Shape suffixes: M is the number of elements in the model, and N the number in a fragment.
 """
@@ -51,7 +51,7 @@ def _map_and_close(memory_fd: int, num_elements: int) -> mmap.mmap:
 
 @dataclass(frozen=True)
 class _DeferredPut:
-    """A buffered write to a vector that the trainer currently owns."""
+    """A deferred write to a buffer that the trainer currently owns."""
 
     transfer: Transfer
     values_N: Tensor
@@ -60,12 +60,12 @@ class _DeferredPut:
 class SharedMemory:
     """The sidecar's thread-safe view of the shared memory.
 
-    Ownership of each vector alternates between the two processes, and is tracked by a reference
+    Ownership of each buffer alternates between the two processes, and is tracked by a reference
     count. `lend` increments the count when the sidecar sends a request, and `take_back` decrements
     it on the response. `reserve` increments it for the duration of a snapshot or an evaluation.
-    While the count is nonzero, the vector is "lent", and `put` writes to a private buffer instead.
+    While the count is nonzero, `put` defers its write and keeps a private copy of the values.
 
-    By default, all vectors stay resident in RAM. `keep_only` makes some of them transient, so that
+    By default, all buffers stay resident in RAM. `keep_only` makes some of them transient, so that
     their pages are released after each use. This saves memory, but the resulting page faults take
     about twenty times as long as the copy itself.
     """
@@ -77,21 +77,21 @@ class SharedMemory:
         ids = [fragment.id for fragment in layout.fragments]
         self._vectors = dict(zip(ids, vectors, strict=True))
         self._transient: frozenset[FragmentId] = frozenset()  # released after each use
-        self._lent: Counter[FragmentId] = Counter()  # The reference count of each vector.
-        # Vectors with values that the trainer has not been asked to apply yet.
+        self._lent: Counter[FragmentId] = Counter()  # The reference count of each buffer.
+        # Buffers with values that the trainer has not been asked to apply yet.
         self._pending: dict[FragmentId, Transfer] = {}
         self._deferred: dict[FragmentId, _DeferredPut] = {}
         self._lock = threading.RLock()
 
     @property
     def num_extra_elements(self) -> int:
-        """The number of elements in active transient vectors and in deferred `put` calls."""
+        """The number of elements in active transient buffers and in deferred `put` calls."""
         with self._lock:
             in_use = self._transient & (self._lent.keys() | self._pending.keys())
             return sum(len(self._vectors[fragment]) for fragment in (*in_use, *self._deferred))
 
     def keep_only(self, fragments: Collection[FragmentId]) -> None:
-        """Keeps only these vectors resident in memory, and makes all others transient."""
+        """Keeps only these buffers resident in memory, and makes all others transient."""
         with self._lock:
             were_transient = self._transient
             self._transient = frozenset(self._vectors.keys() - fragments)
@@ -124,7 +124,7 @@ class SharedMemory:
             self._deferred[fragment] = _DeferredPut(earlier.transfer, earlier.values_N + values_N)
 
     def lend(self) -> dict[FragmentId, Transfer]:
-        """Hands all vectors with pending writes to the trainer, and returns their operations."""
+        """Hands all buffers with pending writes to the trainer, and returns their operations."""
         with self._lock:
             transfers = self._pending
             self._pending = {}
@@ -132,25 +132,25 @@ class SharedMemory:
             return transfers
 
     def reserve(self, fragments: Collection[FragmentId]) -> None:
-        """Increments the vectors' reference counts for a snapshot or an evaluation."""
+        """Increments the buffers' reference counts for a snapshot or an evaluation."""
         with self._lock:
             self._lent.update(fragments)
 
     def fill(self, fragment: FragmentId, values_N: Tensor) -> None:
-        """Copies values into a vector that the caller has reserved."""
+        """Copies values into a buffer that the caller has reserved."""
         self._vectors[fragment].copy_(values_N)
 
     def shift_snapshot(self, fragment: FragmentId, values_N: Tensor) -> None:
-        """Queues an addition to the trainer's weights, reusing the vector of a consumed snapshot.
+        """Queues an addition to the trainer's weights, reusing the buffer of a consumed snapshot.
 
-        Unlike `put` on a reserved vector, this method allocates no additional memory.
+        Unlike `put` on a reserved buffer, this method allocates no additional memory.
         """
         with self._lock:
             self._vectors[fragment].copy_(values_N)
             self._pending[fragment] = "shift"
 
     def take_back(self, fragments: Collection[FragmentId]) -> None:
-        """Decrements the vectors' reference counts, and flushes buffered writes at zero."""
+        """Decrements the buffers' reference counts, and applies deferred writes at zero."""
         with self._lock:
             self._lent -= Counter(fragments)
             for fragment in (self._deferred.keys() & fragments) - self._lent.keys():
@@ -159,7 +159,7 @@ class SharedMemory:
             self._free_unused(self._transient.intersection(fragments))
 
     def _free_unused(self, fragments: frozenset[FragmentId]) -> None:
-        """Releases the pages of idle vectors, except for pages shared with an adjacent vector."""
+        """Releases the pages of idle buffers, except for pages shared with an adjacent buffer."""
         if sys.platform != "linux":
             return
         for fragment in fragments - self._lent.keys() - self._pending.keys():

@@ -153,7 +153,7 @@ class SidecarProcess:
             raise message.as_error()
         if not isinstance(message, FilesFetched):
             raise DecentraError(
-                "the process that exchanges weights ended; see its output for the reason"
+                "the sidecar (networking) process exited; see its output for the reason"
             )
         return message
 

@@ -1,6 +1,6 @@
 """The trainer's end of the connection to its sidecar, the process that handles networking.
 
-Messages go over a socket. Weights go through shared memory, which holds one fp32 vector for each
+Messages go over a socket. Weights go through shared memory, which holds one fp32 buffer for each
 fragment (a group of parameters that is synchronised as a unit). The trainer may be a single process
 or a distributed job with several ranks.
 """
@@ -52,10 +52,10 @@ class SidecarChannel:
         self.is_open = True
 
     def map_vectors(self, fragments: Sequence[Fragment]) -> Sequence[Tensor]:
-        """Maps the shared memory, and returns one flat fp32 vector per fragment.
+        """Maps the shared memory, and returns one flat fp32 buffer per fragment.
 
-        On ranks other than 0, the vectors share one buffer, so their values are valid for only one
-        transfer.
+        On ranks other than 0, the buffers alias the same memory, so their values are valid for only
+        one transfer.
         """
         sizes = [fragment.num_elements for fragment in fragments]
         if self._sidecar is not None:
@@ -77,7 +77,7 @@ class SidecarChannel:
                 priority over all messages.
         """
         if self.ranks.is_true_on_any(stop is not None):
-            stop = stop or StopCalled("one of its ranks was asked to stop")
+            stop = stop or StopCalled("one of this peer's ranks was asked to stop")
         event: TrainerEvent | None = None
         if self._sidecar is not None:
             event = stop or self._sidecar.receive(wait_s)

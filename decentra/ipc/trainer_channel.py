@@ -1,8 +1,8 @@
 """The sidecar's end of the socket to the trainer process.
 
-The sidecar is the process that handles networking for a trainer. It asks the trainer to transfer or
-evaluate fragments (groups of parameters) in shared memory. This channel matches the responses to
-those requests, and detects when the trainer exits.
+The sidecar is the process that handles networking for a trainer. It asks the trainer to copy
+weights to or from shared memory, or to evaluate the global model stored there. This channel matches
+the responses to those requests, and detects when the trainer exits.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class TrainerChannel:
 
     @property
     def is_congested(self) -> bool:
-        """Whether the socket is full, because the trainer has not read for a long time."""
+        """Whether the socket's send buffer is full because the trainer is not reading messages."""
         return self._writer.transport.get_write_buffer_size() > 0
 
     def send(self, message: SidecarMessage) -> None:
@@ -72,13 +72,13 @@ class TrainerChannel:
     def request_transfers(
         self, transfers: Mapping[FragmentId, Transfer]
     ) -> asyncio.Future[RequestServed]:
-        """Sends a `TransferRequest`. The future raises `TrainingError` if the trainer is gone."""
+        """Sends a `TransferRequest`. The future raises `TrainingError` if the trainer exits."""
         return self._request(TransferRequest(self._num_requests + 1, dict(transfers)))
 
     def request_evaluation(
         self, fragments: Collection[FragmentId], num_rounds: int, weights: Digest
     ) -> asyncio.Future[RequestServed]:
-        """Sends an `EvaluationRequest`. The future raises `TrainingError` if the trainer exits."""
+        """Sends an `EvaluationRequest`. The future fails as in `request_transfers`."""
         return self._request(
             EvaluationRequest(self._num_requests + 1, tuple(fragments), num_rounds, weights)
         )
@@ -113,7 +113,7 @@ class TrainerChannel:
     async def _receive_all(
         self, reader: asyncio.StreamReader, on_message: Callable[[TrainerMessage], None]
     ) -> None:
-        reason = "its training loop exited"
+        reason = "the training loop exited"
         try:
             async for line in reader:
                 message = decode_trainer_message(line)
@@ -121,7 +121,7 @@ class TrainerChannel:
                 if isinstance(message, RequestServed):
                     self._complete(message)
         except Exception as error:  # Catch everything, so that `on_gone` is always called.
-            reason = f"it lost contact with its training loop: {type(error).__name__}: {error}"
+            reason = f"lost the connection to the training process: {type(error).__name__}: {error}"
         self._mark_gone(reason)
 
     def _complete(self, message: RequestServed) -> None:
@@ -133,7 +133,7 @@ class TrainerChannel:
         """Detects a killed trainer even if its forked data workers still hold the socket open."""
         while os.getppid() == parent_pid:  # noqa: ASYNC110
             await asyncio.sleep(PARENT_POLL_S)
-        self._mark_gone("its training process exited")
+        self._mark_gone("the training process exited")
 
     def _mark_gone(self, reason: str) -> None:
         if self.is_gone:

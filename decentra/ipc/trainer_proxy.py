@@ -4,12 +4,12 @@ The networking process (the sidecar) cannot access the model of the training pro
 It sends requests over a socket, and the trainer serves them between optimizer steps. `ipc.messages`
 describes the protocol.
 
-Weights pass through shared memory, which has one fp32 buffer (a "vector") for each group of
-parameters (a "fragment"). The sidecar either reads a snapshot of the trainer's local (live) weights
-to compute a delta, or writes a global update for the trainer to apply. Both operations are called
-exchanges. A write is pending until the trainer has applied it.
+Weights pass through shared memory, which has one fp32 staging buffer for each fragment (a group of
+parameters). To synchronise, the sidecar either reads a snapshot of the trainer's local (live)
+weights to compute a delta, or writes a global update for the trainer to apply. A write is pending
+until the trainer has applied it.
 
-"The run's weights" are the global model. Shapes: N is the number of elements in a fragment.
+Shapes: N is the number of elements in a fragment.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class TrainerTotals:
         tokens_per_s: The trainer's recent throughput.
         loss: The latest training loss, or None if it is not finite.
         expert_tokens: The token count of each expert that this peer trains.
-        held_out_losses: The latest and the initial held-out loss of the run's weights.
+        held_out_losses: The latest and the initial held-out loss of the global weights.
         held_out_round: The round of the last evaluated global model.
         held_out_weights: The hash of that model's weights.
         stats: Additional statistics for display.
@@ -135,8 +135,8 @@ class TrainerProxy:
         shard_report: The trainer's position in the run's public dataset, if it reads one.
         is_finished: Whether the trainer has taken its last step.
         waits_for_others: Whether the trainer stays in the run until all peers are done.
-        holds_steps: Whether training pauses during exchanges (see `memory_policy`). For a large
-            model, this is True until the trainer has measured its free memory.
+        holds_steps: Whether training pauses during synchronisation (see `memory_policy`). For a
+            large model, this is True until the trainer has measured its free memory.
         on_memory_notice: Called with a message for the user when memory becomes low or is
             sufficient again.
     """
@@ -375,7 +375,7 @@ class TrainerProxy:
     # Memory.
 
     async def next_spare_bytes(self) -> float:
-        """Waits for the next `SpareMemory` report, and returns the bytes free during an exchange.
+        """Waits for a `SpareMemory` report, and returns the bytes free during synchronisation.
 
         Only used for large models. The result is infinite for a trainer on an accelerator, whose
         steps use no CPU memory.
@@ -388,7 +388,7 @@ class TrainerProxy:
         if not self.layout.is_large:
             return
         vector_bytes = FLOAT_BYTES * sum(self.layout[id_].num_elements for id_ in self._changing)
-        # Subtract the vectors even if they are already allocated. Their pages use no memory until
+        # Subtract the buffers even if they are already allocated. Their pages use no memory until
         # they are first written, so `spare_bytes` may not reflect them yet.
         self._spare_bytes = math.inf if spare_bytes is None else spare_bytes - vector_bytes
         self._memory_reported.set()
@@ -400,7 +400,7 @@ class TrainerProxy:
         self._has_announced_holding = self.holds_steps
         if not self.holds_steps:
             self.on_memory_notice(
-                "there is enough memory now, so exchanges no longer pause training"
+                "there is enough memory now, so training no longer pauses during synchronisation"
             )
             return
         assert spare_bytes is not None
@@ -408,7 +408,7 @@ class TrainerProxy:
         self.on_memory_notice(describe_holding(spare_bytes + freed_bytes, vector_bytes))
 
     def _choose_kept_vectors(self) -> None:
-        """Selects the vectors that stay resident in memory.
+        """Selects the buffers that stay resident in memory.
 
         For a large model, at most the trained fragments stay resident, which matches the peer's
         memory estimate.
@@ -419,7 +419,7 @@ class TrainerProxy:
     async def wait_for_room(self) -> None:
         """Applies backpressure by waiting for the trainer if too many writes are pending.
 
-        The limit is `MAX_IN_FLIGHT_ELEMENTS`. Writes to vectors that stay resident need no extra
+        The limit is `MAX_IN_FLIGHT_ELEMENTS`. Writes to buffers that stay resident need no extra
         memory, and do not count.
         """
         if self.memory.num_extra_elements >= MAX_IN_FLIGHT_ELEMENTS:
@@ -520,10 +520,10 @@ class TrainerProxy:
             The result of `use`.
 
         Raises:
-            TrainingError: The trainer is gone.
+            TrainingError: The trainer has exited.
         """
         reading = asyncio.create_task(self._read(frozenset(fragments), use))
-        # The trainer owns the vectors until it responds, so the task must keep running even if the
+        # The trainer owns the buffers until it responds, so the task must keep running even if the
         # caller is cancelled.
         reading.add_done_callback(_ignore_outcome)
         return await asyncio.shield(reading)
@@ -539,27 +539,27 @@ class TrainerProxy:
         """Asks the trainer to evaluate the global model, and waits for it to finish.
 
         Args:
-            fill: Copies the run's weights of the given fragments with `memory.fill`, and returns
+            fill: Copies the global weights of the given fragments with `memory.fill`, and returns
                 their round and their digest.
 
         Raises:
-            TrainingError: The trainer is gone.
+            TrainingError: The trainer has exited.
         """
-        fragments = self._changing  # All other fragments always hold the run's weights.
+        fragments = self._changing  # All other fragments always hold the global weights.
         async with self._reserve_lock, self._reserved(fragments):
-            await self._wait_for_answers()  # Until then, the vectors may hold unapplied changes.
+            await self._wait_for_answers()  # Until then, the buffers may hold unapplied changes.
             num_rounds, weights = await fill(fragments)
             await self._channel.request_evaluation(fragments, num_rounds, weights)
 
     @asynccontextmanager
     async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:
-        """Protects vectors from concurrent writes for the duration of the `with` block.
+        """Protects buffers from concurrent writes for the duration of the `with` block.
 
         Requests made in the block are ordered after all earlier writes. This method does not drain
         later writes, because a slow trainer receives new updates during every step and the wait
         might never end.
         """
-        await self._wait_for_answers()  # Each response also flushes the buffered writes.
+        await self._wait_for_answers()  # Each response also applies the deferred writes.
         self.memory.reserve(fragments)
         self.send_pending()
         try:
@@ -570,7 +570,7 @@ class TrainerProxy:
 
     @asynccontextmanager
     async def exchanging(self, arriving: Collection[FragmentId] = ()) -> AsyncIterator[None]:
-        """A context manager that wraps an exchange, and pauses training during it if necessary.
+        """A context manager that pauses training during a synchronisation, if necessary.
 
         Training pauses if memory is low (`holds_steps`), or if the incoming updates exceed
         `MAX_IN_FLIGHT_ELEMENTS`. A running trainer applies at most that many elements per step, so
@@ -582,8 +582,8 @@ class TrainerProxy:
         if not self.layout.is_large or self.is_paused:
             yield
             return
-        # Allow one exchange at a time. Values written while the trainer is using the vectors would
-        # have to be buffered, which takes extra memory.
+        # Allow one synchronisation at a time. Values written while the trainer is using the buffers
+        # would need a temporary copy, which takes extra memory.
         async with self._exchange_lock:
             if not self.holds_steps and self._has_room_for(arriving):
                 yield
@@ -633,7 +633,7 @@ class TrainerProxy:
         """Waits until the trainer has applied all writes and reported its exact step count.
 
         Raises:
-            TrainingError: The trainer is gone.
+            TrainingError: The trainer has exited.
         """
         async with self._reserve_lock:  # Values written during an evaluation are deferred.
             await self.wait_until_applied()

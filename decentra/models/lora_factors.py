@@ -147,7 +147,7 @@ def _make_config(changes: LoraFactors) -> LoraConfig:
 
     rank = max(len(change.a_RI) for change in changes.values())
     if rank > MAX_RANK:
-        raise ConfigError(f"the adapter would have rank {rank}, above {MAX_RANK}; add --whole")
+        raise ConfigError(f"the merged rank {rank} exceeds the maximum of {MAX_RANK}; pass --whole")
     modules = []
     parameters = set()
     for name, change in changes.items():

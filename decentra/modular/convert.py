@@ -89,13 +89,13 @@ def slice_model(source: str | Path, target: Path, num_layers: int) -> Report:
         (checkpoint,) = open_checkpoints(stack, origin.sources)
         num_before = checkpoint.config.get_text_config().num_hidden_layers
         if num_layers > num_before:
-            raise ConfigError(f"slice: --layers {num_layers}, but {source} has {num_before}")
+            raise ConfigError(f"--layers {num_layers}: {source} has only {num_before} layers")
         config = slice_config(checkpoint.config, num_layers)
         shapes = tensor_shapes(build_meta_model(config))
         if not shapes.items() <= checkpoint.shapes.items():
             raise ConfigError(
-                f"slice: the first layers of a model of type {config.model_type!r} "
-                "do not form a valid model of that type"
+                f"cannot slice this {config.model_type!r} model: the truncated architecture needs "
+                "tensors that are missing from the checkpoint or have different shapes"
             )
         origin.save_model(target, config, tensor_reader(origin.sources[0], checkpoint), checkpoint)
     return {"ok": True, "dir": str(target), "kind": describe_experts(config), "layers": num_layers}

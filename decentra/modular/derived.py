@@ -1,9 +1,10 @@
 """Saves a merged, upcycled or truncated model, along with the metadata of its source models.
 
-One input model, the *lead*, supplies most of the metadata. It is the input with the largest merge
-weight, preferring inputs that have a chat template. Metadata is inherited as follows:
+Most of the metadata comes from one primary input model (`Derivation.lead`). It is selected by these
+criteria, in order: having a chat template other than decentra's plain default, having a tokenizer,
+and having the largest merge weight. The first input wins a tie. Metadata is inherited as follows:
 
-- The tokenizer, chat template, prompt format and configuration are copied from the lead.
+- The tokenizer, chat template, prompt format and configuration are copied from the primary model.
 - The stop tokens are the union over all inputs.
 - The model card lists all licences, and the licence files are copied.
 
@@ -65,7 +66,11 @@ class Derivation:
 
     @cached_property
     def lead(self) -> Source:
-        """The model that supplies the metadata. The base model is a candidate with weight 0."""
+        """The primary model, which supplies the metadata.
+
+        The base model is ranked with a merge weight of 0. It can therefore supply a chat template
+        or tokenizer if no source has one.
+        """
         weights = [*(self.weights or [1.0] * len(self.sources)), 0.0]
 
         def precedence(number: int) -> tuple[bool, bool, float]:
@@ -133,8 +138,8 @@ class Derivation:
         all_stops = {token for each in self.parents for token in read_stop_tokens(each.files)}
         if added := sorted(all_stops.difference(own_stops)):
             warnings.warn(
-                f"the result has {len(added)} stop tokens that {self.lead.name} does not have: "
-                f"{added!s:.100}",
+                f"the output model has {len(added)} stop tokens that {self.lead.name} "
+                f"does not have: {added!s:.100}",
                 stacklevel=1,
             )
             files |= with_stop_tokens(files, [*own_stops, *added])
@@ -151,7 +156,7 @@ class Derivation:
             ]
             if others:
                 warnings.warn(
-                    f"the result uses the {subject} of {self.lead.name}, "
+                    f"the output model uses the {subject} of {self.lead.name}, "
                     f"which differs from the one in {', '.join(others)}",
                     stacklevel=1,
                 )
@@ -165,7 +170,7 @@ class Derivation:
             lines.append(f"- {label}: {card.describe_licences(parent.folder)}")
         if len(licences - {card.UNKNOWN_LICENCE}) > 1:
             listed = ", ".join(sorted(licences))
-            warnings.warn(f"all source licences apply to the result: {listed}", stacklevel=1)
+            warnings.warn(f"all source licences apply to the output model: {listed}", stacklevel=1)
         sections = [
             card.front_matter(library, sorted(licences), self.base_name()),
             f"# {card.escape(name)}",
@@ -182,7 +187,8 @@ def _template_of(source: Source) -> object:
 def _check_finite(name: str, tensor: Tensor) -> Tensor:
     if not tensor.isfinite().all():
         raise IntegrityError(
-            f"{name} of the result is not finite in {tensor.dtype}, so nothing was written. "
-            "A source has diverged, or a weight or scale is too large"
+            f"output tensor {name} is not finite in {tensor.dtype}, so nothing was written. "
+            "Check the input models for NaN or infinite values, or use smaller merge weights or "
+            "a smaller scale"
         )
     return tensor

@@ -161,7 +161,7 @@ def _parse_specs(specs: Sequence[str], taken: Sequence[str]) -> dict[str, str]:
             )
         if name.casefold() in map(str.casefold, [BASE_NAME, *taken, *locations]):
             raise ConfigError(
-                f"the name {name} is taken. Choose another name with NAME=ADAPTER, "
+                f"the name {name} is already in use. Choose another name with NAME=ADAPTER, "
                 "or first remove the older adapter with 'decentra library forget'"
             )
         locations[name] = location
@@ -222,7 +222,7 @@ def _check_adapter(source: Source, copy: Path) -> None:
     try:
         with TensorFiles(copy, ADAPTER_WEIGHTS) as tensors:
             if not all(tensors(name).float().isfinite().all() for name in tensors):
-                raise IntegrityError(f"{copy} has weights that are not finite; train it again")
+                raise IntegrityError(f"{copy} has non-finite weights; retrain the adapter")
         make_eval_encoder(copy, {})
         load_for_inference(copy)
     except (ConfigError, IntegrityError) as error:

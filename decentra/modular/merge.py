@@ -73,8 +73,8 @@ class MergeRows:
             raise ConfigError(f"--data has no effect on {method}; use --eval-data to evaluate")
         if method == "regmean" and len(self.samples) != num_models:
             raise ConfigError(
-                f"regmean needs --data for each of the {num_models} adapters, with a sample of its "
-                f"owner's rows; got {len(self.samples)}"
+                f"regmean needs --data for each of the {num_models} adapters (a sample of that "
+                f"adapter's training data), got {len(self.samples)}"
             )
         if method == "soup" and not self.held_out:
             raise ConfigError("soup needs held-out data to select models; pass it with --eval-data")

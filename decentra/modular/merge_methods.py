@@ -113,7 +113,7 @@ class MergeConfig:
         if len(weights) != num_models:
             raise ConfigError(f"expected {num_models} weights, one per model, got {len(weights)}")
         if not all(math.isfinite(factor) and factor != 0 for factor in (*self.weights, self.scale)):
-            raise ConfigError("--weights and --scale: expected finite numbers other than 0")
+            raise ConfigError("--weights and --scale: expected finite, non-zero numbers")
         is_mean = num_models > 1 and sum(weights) > MIN_WEIGHT * max(map(abs, weights))
         if self.weights and not self.needs_base and not is_mean:
             raise ConfigError(
@@ -123,9 +123,9 @@ class MergeConfig:
         if self.method == "regmean" and min(weights) < 0:
             raise ConfigError("--weights: regmean needs positive weights; try task_arithmetic")
         if not 0 < self.density <= 1:
-            raise ConfigError(f"--density: expected above 0 and at most 1, got {self.density:g}")
+            raise ConfigError(f"--density must be in (0, 1], got {self.density:g}")
         if not 0 <= self.t <= 1:
-            raise ConfigError(f"--t: expected 0 to 1, got {self.t:g}")
+            raise ConfigError(f"--t must be in [0, 1], got {self.t:g}")
 
     def check_patterns(self, names: Collection[str]) -> None:
         """Raises ConfigError if a pattern matches none of the tensors that could be merged."""

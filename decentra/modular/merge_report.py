@@ -1,7 +1,7 @@
 """Reports how much of each source model's improvement over the base model survives a merge.
 
-An *owner* is the party that contributed a source model and its held-out data. The base, source and
-merged models are all evaluated on each owner's data.
+Each source model comes with held-out data. The base, source and merged models are all evaluated on
+that data.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ NUM_STANDARD_ERRORS = 2  # a smaller improvement in exact match may be noise
 
 @dataclass(frozen=True)
 class OwnerScores:
-    """The scores of the base, source and merged models on one owner's held-out data.
+    """The scores of the base, source and merged models on one source model's held-out data.
 
     `base` is None if the base model is unknown.
     """
@@ -49,7 +49,7 @@ class OwnerScores:
 
 
 def report_losses(owners: Sequence[OwnerScores], *, can_route: bool) -> dict[str, Any]:
-    """Returns per-owner metrics under "owners", and "advice" if any retained gain is too low."""
+    """Returns per-source metrics under "owners", and "advice" if any retained gain is too low."""
     rows = []
     losers = []
     for owner in owners:
@@ -63,7 +63,7 @@ def report_losses(owners: Sequence[OwnerScores], *, can_route: bool) -> dict[str
     if losers:
         remedy = "Try another method, or use federated training instead."
         if can_route:
-            remedy = "Routing leaves each adapter unchanged: see 'decentra library add'."
+            remedy = "To route between the adapters instead of merging, see 'decentra library add'."
         advice = f"The merge loses much of the improvement for {', '.join(losers)}. {remedy}"
     return {"owners": rows, "advice": advice}
 

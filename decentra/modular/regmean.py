@@ -136,7 +136,9 @@ def merge_layer(
     factor_II, failure = torch.linalg.cholesky_ex(total_II)
     del total_II
     if failure:
-        raise IntegrityError("regmean got activations that are not finite; evaluate each adapter")
+        raise IntegrityError(
+            "regmean got non-finite activations; evaluate each adapter to find the cause"
+        )
     summed = add_changes(weighted)
     return replace(summed, a_RI=torch.cholesky_solve(summed.a_RI.T, factor_II).T)
 

@@ -1,7 +1,7 @@
 """Opens the input models for merging, upcycling or slicing, and checks their compatibility.
 
-A *source* is one such input: a full model or a PEFT adapter. Its *auxiliary files* are the small
-files that accompany the weights, such as the tokenizer and the licence.
+A *source* is one such input: a full model or a PEFT adapter. Its auxiliary files are the files
+other than the weights, such as the tokenizer and the licence.
 """
 
 from __future__ import annotations
@@ -202,21 +202,24 @@ def common_base(adapters: Sequence[Source], base: str | None, *, is_chosen: bool
     if (Path(pinned) / sanitiser.ADAPTER_CONFIG).is_file():
         raise ConfigError(f"the base model {pinned} is an adapter itself; specify a full model")
     if base is None and os.path.isabs(pinned) and _is_in_hub_cache(adapters[0].folder):
-        raise ConfigError(f"{adapters[0].name} on the Hub uses local folder {pinned}; pass --base")
+        raise ConfigError(
+            f"{adapters[0].name} on the Hub has the local folder {pinned} as its base model; "
+            "pass --base"
+        )
     hub_name, _, commit = pinned.partition("@")
     for adapter in adapters:
         config = load_adapter_config(adapter.folder)
         named = str(config.base_model_name_or_path)
         if named == hub_name and config.revision not in (None, "main", commit):
             message = f"{adapter.name} was trained on revision {config.revision} of {pinned}"
-            warnings.warn(f"{message}; that matters only if the weights differ", stacklevel=1)
+            warnings.warn(f"{message}; this matters only if the weights differ", stacklevel=1)
         # Older Hub models can also be referenced without the owner prefix.
         if named in (hub_name, hub_name.partition("/")[2]) or _is_same_folder(named, pinned):
             continue
-        message = f"{adapter.name} was trained on {named!r:.200}, and the base model is {pinned}"
+        message = f"{adapter.name} was trained on {named!r:.200}, but the base model is {pinned}"
         if not is_chosen:
             raise ConfigError(f"{message}. If both have the same weights, add --base {pinned}")
-        warnings.warn(f"{message}; it works only if both have the same weights", stacklevel=1)
+        warnings.warn(f"{message}; the two must have the same weights", stacklevel=1)
     return pinned
 
 
@@ -276,7 +279,7 @@ def _check_same_architecture(first: Source, other: Source) -> None:
         )
         if key in _DEFINING_CONFIG_KEYS:
             raise ConfigError(f"{difference}; {_DO_NOT_MERGE}")
-        warnings.warn(f"{difference}; check the result's config.json", stacklevel=1)
+        warnings.warn(f"{difference}; check the output config.json", stacklevel=1)
 
 
 def _check_same_vocabulary(first: Source, other: Source) -> None:

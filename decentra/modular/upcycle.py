@@ -46,7 +46,8 @@ NUM_EXPERTS_KEY = {
 DEFAULT_TOP_K = 2  # for a dense source
 # Noise breaks symmetry: identical experts with identical router rows get identical gradients.
 TWIN_NOISE = 0.01
-# This router initialization scale distinguishes the experts but keeps routing nearly uniform.
+# The router initialization scale if routing weights are not normalized (top-1 routing). The experts
+# are then scaled by E, which assumes a routing probability near 1 / E, so the logits must be small.
 NEAR_UNIFORM_ROUTER_STD = 0.02
 
 _EXPERT = re.compile(r"(?P<block>.+)\.experts\.(?P<number>\d+)\.(?P<tensor>.+)")
@@ -80,12 +81,13 @@ def plan_upcycling(
 
     Args:
         config: The configuration of the source models.
-        num_experts: The number of experts per layer in the result.
+        num_experts: The number of experts per layer in the upcycled model.
         top_k: The number of active experts per token. Defaults to 2 for a dense source. For an
             MoE source, defaults to the source's top-k times the growth factor of the expert count.
         num_models: The number of source models.
         noise: The relative standard deviation of the noise added to copied tensors. Defaults to
-            `TWIN_NOISE` if the experts of an MoE source are duplicated, and to 0 otherwise.
+            `TWIN_NOISE` if the experts of an MoE source are duplicated, because their router rows
+            are duplicated too and the copies would get identical gradients. Otherwise 0.
 
     Raises:
         ConfigError: If the model type cannot be upcycled or a setting is invalid.
@@ -94,19 +96,19 @@ def plan_upcycling(
     num_source_experts = num_models * num_before
     if num_experts <= num_before or num_experts % num_source_experts:
         raise ConfigError(
-            f"experts: expected a multiple of the {num_source_experts} source experts "
-            f"and more than {num_before}, got {num_experts}"
+            f"--experts must be greater than {num_before} and a multiple of {num_source_experts} "
+            f"(the total number of source experts), got {num_experts}"
         )
     if num_experts > MAX_EXPERTS:
-        raise ConfigError(f"experts: expected at most {MAX_EXPERTS}, got {num_experts}")
+        raise ConfigError(f"--experts must be at most {MAX_EXPERTS}, got {num_experts}")
     is_dense = config.model_type in MIXTURE_TYPE_BY_DENSE_TYPE
     has_twins = not is_dense and num_experts > num_source_experts
     if noise is None:
         noise = TWIN_NOISE if has_twins else 0.0
     if not 0 <= noise < math.inf:
-        raise ConfigError(f"noise: expected a number of 0 or more, got {noise}")
+        raise ConfigError(f"--noise must be finite and non-negative, got {noise}")
     if top_k is not None and top_k > num_experts:
-        raise ConfigError(f"top-k: expected at most the {num_experts} experts, got {top_k}")
+        raise ConfigError(f"--top-k must not exceed --experts ({num_experts}), got {top_k}")
     is_exact = num_models == 1 and not noise
 
     if is_dense:
@@ -120,11 +122,13 @@ def plan_upcycling(
         is_exact = is_exact and larger.num_experts_per_tok == exact_top_k
     if larger.num_experts_per_tok == 1 and _normalizes_weights(larger):
         raise ConfigError(
-            f"--top-k 1: in {larger.model_type} a single expert always has the weight 1, so the "
-            "router could not learn; use 2 or more"
+            f"--top-k must be at least 2 for {larger.model_type}: its routing weights are "
+            "normalized, so with top-1 routing the router gets no gradient"
         )
     if has_twins and not noise:
-        warnings.warn("with --noise 0, copies of an expert stay equal in training", stacklevel=1)
+        warnings.warn(
+            "with --noise 0, duplicated experts will remain identical during training", stacklevel=1
+        )
     return UpcyclingPlan(larger, is_exact, noise)
 
 
@@ -183,8 +187,9 @@ class UpcycledReader:
 
     def _draw_router(self, name: str) -> Tensor:
         hidden_size = self.source_config.hidden_size
-        # Use the standard initialization scale. Smaller router weights would give the expert copies
-        # almost equal routing weights, and the copies would be slow to specialize.
+        # With normalized routing weights, any router preserves the output, so use the standard
+        # scale. A smaller scale would weight the copies almost equally and slow their
+        # specialization. Without normalization, see `NEAR_UNIFORM_ROUTER_STD`.
         std: float = hidden_size**-0.5
         if not _normalizes_weights(self.target_config):
             std = NEAR_UNIFORM_ROUTER_STD

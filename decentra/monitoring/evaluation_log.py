@@ -1,9 +1,9 @@
 """Stores each peer's loss curve on the host, for status reports and plots.
 
-Peers that train (trainers) periodically report their latest losses and step counts, which the code
-calls counters. A background task on the host polls these reports and appends new values to one time
-series per peer, in memory and in a file. Long series are downsampled, so storage stays bounded. If
-the run is rolled back to earlier weights, the points of the undone rounds are deleted.
+Peers that train (trainers) periodically report their latest losses and step counts (`Counters`). A
+background task on the host polls these reports and appends new values to one time series per peer,
+in memory and in a file. Long series are downsampled, so storage stays bounded. If the run is rolled
+back to earlier weights, the points of the undone rounds are deleted.
 
 A synchronous run does not use these records to select its final model. That selection uses the
 validation losses in the run's signed history.
@@ -36,7 +36,7 @@ class EvaluationLog:
     """Keeps the trainers' evaluations in memory and in a file.
 
     Args:
-        coordinator: The host's coordinator, which has each trainer's latest counters.
+        coordinator: The host's coordinator, which has each trainer's latest report.
         folder: The folder that contains the evaluations file.
         events: Receives an event if writing the file fails.
         wall: Returns the Unix time.
@@ -54,7 +54,7 @@ class EvaluationLog:
         self._events = events
         self._wall = wall
         self._curves: dict[PeerId, list[PeerEvaluation]] = {}
-        self._branch = 0  # the number of rollbacks when the counters were last sampled
+        self._branch = 0  # the number of rollbacks when the reports were last polled
         self._must_rewrite = False
         self._last_write_failed = False
 
@@ -83,7 +83,7 @@ class EvaluationLog:
             self.sample()
 
     def sample(self) -> None:
-        """Records any new evaluations from the trainers' counters."""
+        """Records any new evaluations from the trainers' reports."""
         trainers = self._coordinator.admitted_trainers()
         present = {trainer.peer for trainer in trainers if trainer.is_live}
         self._follow_rollbacks()
@@ -132,7 +132,7 @@ class EvaluationLog:
         if _is_new(reported, curve):
             return replace(reported, stats=self._with_base_loss(counters.stats))
         if curve and not trainer.is_live and counters.num_steps > curve[-1].work.num_steps:
-            return replace(curve[-1], work=counters.work)  # record the peer's final counters
+            return replace(curve[-1], work=counters.work)  # record the peer's final work counts
         return None
 
     def _with_base_loss(self, stats: TrainingStats) -> TrainingStats:
@@ -173,7 +173,9 @@ class EvaluationLog:
                 self._folder.append(EVALUATIONS_FILE, encode_evaluations(added))
         except OSError as error:
             if not self._last_write_failed:
-                reason = f"{EVALUATIONS_FILE}: {error.strerror}; the run continues, free some space"
+                reason = (
+                    f"{EVALUATIONS_FILE}: {error.strerror}; the run continues; free some disk space"
+                )
                 self._events.emit("progress-not-saved", reason=reason)
             self._last_write_failed = True
             self._must_rewrite = True

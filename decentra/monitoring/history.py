@@ -31,13 +31,13 @@ from decentra.protocol.names import Subject, SubjectKind
 
 @dataclass(frozen=True, slots=True)
 class CommitRecord:
-    """The totals of one log entry that updated weights.
+    """Summary statistics for one commit.
 
     Attributes:
         number: The commit's position among all commits, starting at 1.
         num_fragments: The number of fragments that the commit updated.
         num_tokens: The number of tokens that the dense parameters were trained on. If the commit
-            updates no dense parameters, this is the number it adds to the run's total instead.
+            updates no dense parameters, the sum of its updates' `num_credited_tokens`.
         num_bytes: The total size of the commit's updates.
         num_peers: The number of peers that contributed a delta.
     """
@@ -157,13 +157,16 @@ def _replay(entries: Iterable[log.NumberedEntry]) -> Iterator[_ReplayStep]:
 
 
 def count_rounds(entries: Iterable[log.NumberedEntry]) -> int:
-    """Returns the number of rounds that these entries complete."""
+    """Returns the number of completed rounds after replaying the entries."""
     counts = [step.num_rounds for step in _replay(entries)]
     return counts[-1] if counts else 0
 
 
 def without_undone_rounds(entries: Iterable[log.NumberedEntry]) -> list[log.NumberedEntry]:
-    """Filters out the commits of synchronous rounds undone by a rollback or a host restart."""
+    """Returns the entries without the commits of discarded synchronous rounds.
+
+    A round is discarded by a rollback, or when the host restarts from a log that does not have it.
+    """
     kept = []
     newest_valid = math.inf
     for logged in reversed(list(entries)):
@@ -236,7 +239,10 @@ def _round_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -
 
 
 def _entry_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -> int | None:
-    """Returns the last entry known to precede a peer's first delta, or None if it has no delta."""
+    """Returns the number of the last entry before a peer's first delta, or None if it sent none.
+
+    If the log has a gap, this is the last available entry before the delta.
+    """
     previous = 1
     for logged in entries:
         senders = []
@@ -253,8 +259,9 @@ def _entry_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -
 def rollback_records(entries: Iterable[log.NumberedEntry]) -> list[RollbackRecord]:
     """Returns a record for each rollback, oldest first.
 
-    The target round is found by looking up the hash of the restored weights. If the hash is new,
-    for example because the host was restored from a backup, the latest round is reported.
+    If the entry does not state its target round, the target is the round in which the restored
+    weights (identified by their hash) first appeared. If they never appeared, for example because
+    the host was restored from a backup, the current round is reported.
     """
     records = []
     rounds_before = 0
@@ -279,8 +286,8 @@ def rollback_records(entries: Iterable[log.NumberedEntry]) -> list[RollbackRecor
 
 
 def _round_of(state: log.FragmentState, num_rounds: int) -> int:
-    # A round is complete once all dense fragments are updated, so one of them can have received
-    # more updates than `num_rounds`.
+    # `num_rounds` is the minimum update count over the dense fragments, so a single dense fragment
+    # can be ahead of it.
     if module_of_fragment(state.fragment) == DENSE:
         return max(state.num_updates, num_rounds)
     return max(min(1, state.num_updates), num_rounds)

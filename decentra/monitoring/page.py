@@ -155,8 +155,8 @@ async def serve_host_page(
         except OSError as error:
             if port:
                 raise PortTaken(
-                    f"the page cannot listen on port {port} ({error.strerror}); "
-                    "choose another one with --page-port (0: any)"
+                    f"the page cannot listen on port {port} ({error.strerror}); choose another one "
+                    "with --page-port (0 for any free port)"
                 ) from None
             service.events.emit("operation-failed", what="the web page", reason=str(error))
             url = ""

@@ -30,7 +30,7 @@ def plot_curves(manifest: Manifest, curves: RunCurves) -> str:
     if "held_out_loss" in curves:
         plots.append((f"held-out loss{in_unit}", curves["held_out_loss"]))
     if "forgetting" in curves:
-        title = f"loss on general text above the base model's{in_unit}"
+        title = f"loss on general text, relative to the base model{in_unit}"
         plots.append((title, curves["forgetting"]))
     drawn = [_plot(title, lines, markers, max_loss) for title, lines in plots]
     return "\n".join([*drawn, *_legend_lines(markers, WIDTH)])

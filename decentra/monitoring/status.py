@@ -11,7 +11,6 @@ Terms:
 - share: the subset of the experts that one peer owns.
 - coverage: in a synchronous run, the fraction of a peer's training that was merged into the model.
 - stage: a phase of a run with its own budget, learning rate and dataset.
-- manifest: the run's immutable configuration.
 """
 
 from __future__ import annotations
@@ -625,7 +624,7 @@ def warn_of_left_out_rows(peers: Sequence[PeerReport]) -> str:
         return ""
     report = reports[worst]
     return (
-        f"{worst} has left out {report['num_rows']:,} of {report['num_read']:,} rows of the "
+        f"{worst} has skipped {report['num_rows']:,} of {report['num_read']:,} rows of the "
         f"dataset, mostly for this reason: {report['reason']}. The model is not trained on these "
         "rows; see that peer's output for examples"
     )
@@ -743,9 +742,9 @@ def _warn_of_idle_experts(status: RunReport) -> str:
     if not status["num_idle_experts"]:
         return ""
     return (
-        f"idle experts, summed over all layers: {status['num_idle_experts']}. The router sends "
-        "each less than a tenth of an even share of the tokens. If this persists, give the next "
-        "run a higher --sft router_aux_loss_coef"
+        f"idle experts, summed over all layers: {status['num_idle_experts']}. Each receives less "
+        "than 10% of the tokens that uniform routing would give it. If this persists, use a higher "
+        "--sft router_aux_loss_coef in the next run"
     )
 
 

@@ -81,7 +81,7 @@ class Agent:
         layout: The model's fragments.
         hello: The handshake message that describes this peer. The current log position is added on
             each connect.
-        ports: Provides the network, the disk and the worker thread.
+        ports: This peer's I/O interfaces: the network, the disk and the worker thread.
         trainer: The proxy for the training process. None for a storage peer.
         trust: Verifies the log's signatures. The agent adds newly revoked peers to this object.
         credentials: Returns the credentials that this peer presents to other peers.
@@ -329,7 +329,7 @@ class Agent:
             self.sender.pace_trainer()
             self.sender.wakeup.set()  # the trainer may have received weights or new experts
             if self.sender.guard.error:
-                self.leave("its steps are not finite")
+                self.leave("this peer's steps are not finite")
 
         swarm = self.view.swarm
         is_end_near = swarm.is_stopping or self.view.state.progress == 1
@@ -472,16 +472,19 @@ class Agent:
             state = self.view.state
             votes = bool(results.losses_in(state.scores.get(self.name, {})))
             if has_delivered and state.open_round == state.last_round and votes:
-                reason += ". Stay if you can: your last validation loss helps select the result"
+                reason += (
+                    ". Stay connected if possible: your last validation loss helps select the "
+                    "result"
+                )
             elif has_delivered:
-                reason += ". The host has stored your part of this round"
+                reason += ". The host has stored your deltas for this round"
             self.ports.events.emit("waiting", reason=reason)
 
     def _announce_other_name(self, message: SwarmView) -> None:
         for peer in message.peers:
             if peer.peer == self.hello.peer and peer.name != self.hello.name:
                 reason = (
-                    f"the run knows this peer as {peer.name}: "
-                    "names are unique and cannot be changed"
+                    f"this peer is registered as {peer.name}; names are unique and cannot be "
+                    "changed"
                 )
                 self.ports.events.emit("renamed", reason=reason)

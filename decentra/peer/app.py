@@ -66,8 +66,7 @@ if TYPE_CHECKING:
 # previous sidecar may still hold the lock while it shuts down.
 PREDECESSOR_EXIT_S = 3 * timing.CALL_S
 FOLDER_IN_USE = (
-    "a peer with this name is already running on this machine; "
-    "give this one another --name or --dir"
+    "a peer with this name is already running on this machine; use a different --name or --dir"
 )
 
 

@@ -48,8 +48,8 @@ from decentra.protocol.requests import (
 from decentra.runtime.transport.turn_queue import Turn, TurnQueue
 from decentra.storage.fragment_files import RoundIndex
 
-# Each caller normally gets one download at a time. This many extra slots are shared by all callers.
-# A new libp2p stream needs about ten round trips to reach full bandwidth, and parallel streams hide
+# The number of extra download slots that all callers share, in addition to one slot per caller. A
+# new libp2p stream needs about ten round trips to reach full bandwidth, and parallel streams hide
 # this delay.
 NUM_SPARE_DOWNLOADS = 7
 # If a caller has missed more log data than this, it receives only the tail of the log. This keeps
@@ -65,13 +65,13 @@ class RequestHandler:
     served.
 
     Attributes:
-        view: Provides the log and the permissions of each peer.
-        replica: Provides the blobs.
+        view: This peer's view of the run, including the log and each peer's permissions.
+        replica: This peer's copy of the global model, whose files are served as blobs.
         inboxes: The buffers for received deltas.
-        checker: Validates the received updates, if this peer is the host.
-        neighbours: Schedules a poll of any caller that has a newer log.
-        traffic: Counts and limits the transfers.
-        describe_self: Returns this peer's state for display in `status`.
+        checker: The validator for received updates. Used only on the host.
+        neighbours: The peers to poll for log entries. A caller that has a newer log is added.
+        traffic: The byte counters and the upload rate limiter.
+        describe_self: A callback that returns this peer's state for `decentra status`.
     """
 
     view: RunView
@@ -106,7 +106,7 @@ class RequestHandler:
                 await self._take_updates(caller, request, read)
 
     def stored_rounds(self) -> dict[RestorePoint, RoundIndex] | None:
-        """Returns the files of each restorable round, or None until this peer has weights."""
+        """Returns the file index of each restorable round, or None if no weights are loaded."""
         return self.replica.earlier_rounds.stored() if self.replica.has_weights else None
 
     def checkpoints(self) -> tuple[RoundCheckpoint, ...]:
@@ -120,7 +120,7 @@ class RequestHandler:
     # ------------------------------------------------------------ Downloads
 
     async def _wait_for_blob(self, request: GetBlob) -> None:
-        """Waits, up to a timeout, if this peer is about to receive the requested blob itself."""
+        """Waits, with a timeout, for a requested blob that this peer has yet to download."""
         try:
             async with asyncio.timeout(timing.EXPIRY_S):
                 while request.entry and self.view.is_current and self.replica.expects(request):
@@ -131,7 +131,8 @@ class RequestHandler:
     async def _send_blob(self, caller: Party, request: GetBlob, send: SendChunk) -> None:
         """Streams a blob from a file, so that a slow caller keeps only one chunk in memory."""
         async with self._downloads.take(caller) as turn:
-            async with self._openings.take(caller):  # opening uses the single worker thread
+            # Opening a blob uses the single worker thread, so these calls have their own queue.
+            async with self._openings.take(caller):
                 file = await self.replica.open_blob(request)
             if file is None:
                 raise Refused(f"{short(self.view.me)} does not have the blob")
@@ -162,9 +163,9 @@ class RequestHandler:
     # ------------------------------------------------------------ Uploads
 
     async def _take_deltas(self, sender: Party, request: PutDeltas, read: ReadPacket) -> None:
-        """Receives deltas and passes each one to the inboxes as soon as it has arrived.
+        """Reads uploaded deltas, and buffers each one for aggregation as soon as it arrives.
 
-        Unauthorised deltas are skipped without being buffered.
+        Unauthorised deltas are read in chunks and discarded.
         """
         if sender.is_observer:
             raise Refused("only trainers that are connected to the run may send deltas")
@@ -183,14 +184,17 @@ class RequestHandler:
             raise Refused(refusal)
 
     def _receive(self, sender: PeerId, header: DeltaHeader, packet: bytes) -> str:
-        """Passes a delta to the inboxes, and returns the reason if it is rejected, or "".
+        """Buffers a delta for aggregation. Returns the rejection reason, or "" on success.
 
         The checks are repeated because the run's state may have changed during the upload.
         """
         reason = self._why_no_delta(sender, header.fragment)
         if reason or self.inboxes.receive(sender, header, packet, loop_time()):
             return reason
-        return f"according to this peer's log, the delta of {header.fragment} cannot be merged"
+        return (
+            f"the delta of {header.fragment} cannot be merged: it is inconsistent with the "
+            "reducer's log"
+        )
 
     def _why_no_delta(self, sender: PeerId, fragment: FragmentId) -> str:
         state = self.view.state

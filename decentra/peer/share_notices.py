@@ -62,8 +62,8 @@ class ShareNotices:
         notice = f"trains {name_experts(self.experts)}"
         if self._has_asked_for_less():
             notice += (
-                ", more than it asked for: assigned experts are never removed or reassigned,"
-                " because they have been trained on this peer's data"
+                ", more than requested: assigned experts are never removed or reassigned, because "
+                "they have been trained on this peer's data"
             )
         return notice
 

@@ -58,8 +58,8 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
     has_similar_id = earlier_run is not None and not is_same_run and not is_chosen_by_user
     if has_other_key or has_similar_id:
         raise ConfigError(
-            f"{root} belongs to another run than this invite, although their ids look the same. "
-            "One of the two invites is forged: ask the organiser which one is real"
+            f"{root} belongs to a different run than this invite, although their ids look the "
+            "same. One of the two invites is forged: ask the organiser which one is genuine"
         )
     folder.replace(RUN_KEY_FILE, invite.run_public)
     if is_same_run:

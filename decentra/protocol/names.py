@@ -136,7 +136,7 @@ class Subject:
             ConfigError: The subject is an invite, or a short id matches several peers.
         """
         if self.kind is SubjectKind.INVITE:
-            raise ConfigError(f"expected a peer's name or id, got the id of an invite: {self}")
+            raise ConfigError(f"expected a peer's name or id, got an invite id: {self}")
         if self.kind is SubjectKind.ID:
             peers = [peer for peer in names if self.value in (peer, short(peer))]
         else:

@@ -5,11 +5,12 @@ host records the validation losses as `log.Score` entries in the run's replicate
 ends, the host selects the last round's checkpoint as the final model, unless an earlier checkpoint
 is clearly better for most trainers.
 
-A *budget* is the configured number of rounds. A finished run can be resumed for the same number of
-rounds again, and only checkpoints from that latest budget are candidates.
+A finished run can be resumed, which repeats the configured number of rounds. In that case, only
+checkpoints since the latest resume are candidates.
 
-The losses are self-reported. A dishonest trainer can break a tie between the others, or force the
-selection of the last round. This module performs no I/O.
+The losses are self-reported. By misreporting them, one trainer can cast the deciding vote when the
+others are split, or veto all earlier checkpoints so that the last round is selected. This module
+performs no I/O.
 """
 
 from __future__ import annotations
@@ -25,19 +26,20 @@ from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
 from decentra.runtime.units import format_some
 
-# Validation runs once per epoch, with the number of validations per budget clamped to this range.
+# Validation runs once per epoch, with the total (per start or resume) clamped to this range.
 MIN_VALIDATIONS = 3
 MAX_VALIDATIONS = 10
 CLEAR_DIFFERENCE = 0.03  # significance threshold, relative to a peer's initial loss
 MIN_GAIN = 0.01  # smaller changes, relative to a peer's initial loss, are ignored
-MIN_KEPT_GAIN = 3 / 4  # the fraction of each peer's improvement that a selected model must retain
+# For each peer, an earlier checkpoint must achieve this fraction of the last one's loss reduction.
+MIN_KEPT_GAIN = 3 / 4
 ROUNDING = 0.005  # relative tolerance for comparing losses; allows for 16-bit rounding errors
 
 Losses = Mapping[int, float]  # one peer's held-out losses, by round
 
 
 def num_validations(manifest: Manifest) -> int:
-    """Returns the number of validated rounds in a training budget, including the last round."""
+    """Returns the number of validations in the configured rounds, including the final one."""
     num_epochs = math.ceil(manifest.stop.epochs or 1)
     return min(max(num_epochs, MIN_VALIDATIONS), MAX_VALIDATIONS)
 
@@ -71,8 +73,9 @@ def new_scores(
         state: The state of the run.
         name: The trainer's name.
         counters: The trainer's latest report.
-        is_enrolling: Whether the trainer has just connected. A changed initial loss then indicates
-            new held-out data or a new precision, and invalidates the trainer's earlier losses.
+        is_enrolling: Whether the trainer has just connected. If it then reports a different initial
+            loss, its held-out data or numeric precision has changed, so its earlier losses are no
+            longer comparable.
     """
     if name not in state.participants or state.participants[name].data_size is None:
         return []
@@ -103,7 +106,7 @@ def owes_last_score(state: RunState, name: str) -> bool:
 
 
 def result_of(state: RunState) -> log.Result | None:
-    """Selects the final round from the current budget. Returns None for an asynchronous run."""
+    """Selects the best round since the start or latest resume. None for an asynchronous run."""
     if not state.manifest.is_sync:
         return None
     losses = {}
@@ -132,7 +135,8 @@ def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: rang
 
     - every peer has evaluated it,
     - it beats the last round by more than `CLEAR_DIFFERENCE` for a majority of the peers,
-    - every peer retains at least `MIN_KEPT_GAIN` of its final loss reduction, and
+    - for every peer, its loss reduction is at least `MIN_KEPT_GAIN` times the last round's
+      (differences below `MIN_GAIN` are ignored), and
     - its total loss is no higher than the last round's.
 
     The candidate with the lowest total loss is selected.
@@ -140,17 +144,20 @@ def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: rang
     Args:
         manifest: The run's configuration.
         losses: The held-out losses of each peer that contributed to the weights, by name.
-        rounds: The rounds from the start of the current budget to the last round.
+        rounds: The rounds from the run's start or latest resume to the last round.
     """
     last = rounds[-1]
     if manifest.memorise:
-        return log.Result(last, "the run is meant to memorise its rows")
+        return log.Result(last, "checkpoint selection is disabled because memorise is set")
     if unscored := [name for name in losses if not {0, last} <= losses[name].keys()]:
         return log.Result(last, f"there are no held-out losses to compare for {_listed(unscored)}")
 
     reason = "no earlier round is clearly better for most peers"
     if rounds[0]:
-        reason = f"no other round after {rounds[0]} is clearly better for most peers"
+        reason = (
+            f"no other round since the run resumed after round {rounds[0]} is clearly better for "
+            "most peers"
+        )
     candidates = {}
     for number in rounds[1:-1]:
         scored = {name: each for name, each in losses.items() if number in each}
@@ -165,7 +172,9 @@ def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: rang
         return log.Result(last, reason)
     best = min(reversed(candidates), key=partial(_sum_of, losses))
     winners = candidates[best]
-    return log.Result(best, f"it is clearly better than the last round for {_listed(winners)}")
+    return log.Result(
+        best, f"the held-out loss is clearly lower than in the last round for {_listed(winners)}"
+    )
 
 
 def _objection_to(losses: Mapping[str, Losses], number: int, last: int) -> str:
@@ -174,8 +183,9 @@ def _objection_to(losses: Mapping[str, Losses], number: int, last: int) -> str:
         return f"was not validated by {_listed(unscored)}"
     losers = [name for name in losses if _loses_gain(losses[name], number, last)]
     if not losers and _sum_of(losses, number) > _sum_of(losses, last):
-        # In classification, most of the loss reduction comes from learning the label format. An
-        # early round can thus pass the `MIN_KEPT_GAIN` test and still classify worse.
+        # In classification, most of the loss reduction comes from learning the label format, so
+        # an early checkpoint can pass the `MIN_KEPT_GAIN` test but have lower accuracy. Therefore
+        # also reject a checkpoint whose total loss is higher.
         losers = [name for name in losses if losses[name][number] > losses[name][last]]
     return f"worse for {_listed(losers)}" if losers else ""
 

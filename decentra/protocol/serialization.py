@@ -73,7 +73,7 @@ def from_bytes(
     except ValidationError as error:
         raise RejectedPayload("malformed", _describe(cls, error)) from None
     except (ValueError, RecursionError) as error:
-        raise RejectedPayload("malformed", f"expected JSON of {cls.__name__}: {error}") from None
+        raise RejectedPayload("malformed", f"invalid JSON for {cls.__name__}: {error}") from None
     return value
 
 

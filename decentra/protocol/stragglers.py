@@ -1,18 +1,18 @@
 """Straggler mitigation for asynchronous runs: a barrier with an adaptive timeout.
 
-The barrier waits for a set of *sources*, and is used in two places. An aggregating peer waits for
-deltas, and its sources are trainers. A trainer waits for updates, and its sources are the model's
-parameter groups.
+In each round, the barrier waits for one arrival from each source. It is used in two places:
 
-A source's *duration* is its latency: the time from the end of its previous round to its next
-arrival. A source that exceeds twice the median latency is marked as a straggler. Later rounds do
-not wait for it until it has been on time twice in a row. Late arrivals are included in the next
-round.
+- A reducer (the peer that aggregates deltas) waits for a delta from each trainer.
+- A trainer waits for an update to each fragment (a group of parameters).
 
-The first latency sample of a source is too low, because the source began working before the timer
-started. With many sources, the median is robust to this. With only two, the sample is ignored.
-Otherwise one of two equally fast trainers would be marked as a straggler, and the two would
-contribute to alternate rounds.
+A source's latency is the time from the end of its previous round to its next arrival. A source that
+exceeds twice the median latency is marked as a straggler. Later rounds do not wait for it until it
+has been on time twice in a row. Late arrivals are included in the next round.
+
+The first latency measurement of a source is too low, because the source began working before the
+timer started. With many sources, the median is robust to this. With only two sources, that
+measurement is ignored. Using it would mark one of two equally fast trainers as a straggler, and the
+two would then contribute to alternate rounds.
 
 This module performs no I/O.
 """
@@ -31,11 +31,11 @@ Source = TypeVar("Source", bound=Hashable)
 # Processes on busy machines can be late by a fraction of a second without being stragglers.
 MARGIN_S = timing.TICK_S
 NUM_ON_TIME_TO_RECOVER = 2
-# With two sources, the minimum wait for the second source's first arrival. Peers that are started
-# together become ready a few seconds apart.
+# If there are only two sources and one has never arrived, wait at least this long for it. Peers
+# that are launched at the same time become ready a few seconds apart.
 FIRST_WAIT_S = timing.CALL_S
-# A source's latency estimate is the maximum over a sliding window of this many samples. A single
-# sample is too noisy, because a late delta is often followed immediately by the next one.
+# A source's latency estimate is the maximum over a sliding window of this many measurements. One
+# is too noisy: after a late delta, the next one often arrives at once, with near-zero latency.
 NUM_DURATIONS = 4
 
 
@@ -55,8 +55,8 @@ class StragglerPolicy(Generic[Source]):
 
     max_wait_s: float
     round_began_at: float = 0.0
-    # Each straggler's number of consecutive on-time arrivals. It persists while a trainer is not
-    # sampled.
+    # Each straggler's number of consecutive on-time arrivals. The count is kept during rounds in
+    # which client sampling skips the trainer.
     _stragglers: dict[Source, int] = field(default_factory=dict)
     _started_at: dict[Source, float] = field(default_factory=dict)  # end of the source's last round
     _durations_s: dict[Source, list[float]] = field(default_factory=dict)  # newest last
@@ -117,8 +117,9 @@ class StragglerPolicy(Generic[Source]):
     def forget(self, source: Source) -> None:
         """Removes all records of a source that has left.
 
-        Do not call this for a trainer that client sampling has merely skipped. Such a trainer has a
-        delta ready when it is next sampled, and that near-zero latency alone would skew the median.
+        Do not call this for a trainer that client sampling has only skipped. That trainer already
+        has a delta ready when it is next selected. Without its history, its latency estimate would
+        be near zero and would skew the median.
         """
         self._stragglers.pop(source, None)
         self._started_at.pop(source, None)
@@ -128,10 +129,13 @@ class StragglerPolicy(Generic[Source]):
         return self._started_at.get(source, self.round_began_at)
 
     def _min_wait_s(self, source: Source) -> float:
-        """Returns the minimum wait for one of two sources while the other's latency is unknown."""
-        if source not in self._started_at:  # it may still be starting up, or be far slower
+        """Returns the minimum wait for `source` if the only other source's latency is unknown."""
+        if source not in self._started_at:
+            # The source has not completed a round. It may be starting up, or be much slower.
             return FIRST_WAIT_S
-        if not self._is_pace_known(source):  # it delivered first, so it cannot be much slower
+        if not self._is_pace_known(source):
+            # The source has completed a round while the other's latency is still unknown, so it
+            # cannot be much slower than the other.
             return self.max_wait_s
         return _allowed_s(self._usual_s(source))
 

@@ -1,11 +1,8 @@
-"""Joins a peer to a run: obtains its credentials from the host, and connects it to other peers.
+"""Authenticates a peer with the run's host, and starts the peer's p2p node.
 
-Terms:
-    Averaging service: The coordinator (a gRPC server) on the host.
-    Admission: The signed access credential that the service issues when a peer joins.
-    Manifest: The run's immutable configuration.
-    Layout: A description of how the trainable tensors are grouped for synchronisation.
-    Blob: A content-addressed file.
+When a peer joins, the coordinator (a gRPC server on the host) issues it signed credentials. The
+peer also downloads the manifest, which is the run's immutable configuration, and the layout, which
+specifies how the trainable tensors are grouped for synchronisation.
 
 The key, credentials, manifest and layout are saved in the peer's state directory, so a returning
 peer can start while the host is offline.
@@ -97,11 +94,11 @@ async def retry(
 
     Raises:
         Unreachable: The host is still not responding.
-        DuplicateProcess: The host still considers an earlier process of this peer to be running.
+        DuplicateProcess: The host reports that another process is still running as this peer.
     """
     loop = asyncio.get_running_loop()
     last_progress = None
-    until = " until it answers or you press Ctrl-C" if retry_for_s == math.inf else ""
+    until = " until the host responds or you press Ctrl-C" if retry_for_s == math.inf else ""
     pauses_s = backoff(timing.RETRY_S, timing.DIAL_S)
     while True:
         try:
@@ -127,12 +124,12 @@ class RunAccess:
         invite: The invite that the peer joined with.
         manifest: The run's verified manifest.
         layout: The run's verified layout.
-        key: The peer's identity.
-        trust: Verifies the signatures of the run.
-        client: Calls the averaging service with the peer's credentials.
-        process: A random id that differs each time the peer starts.
+        key: The key pair that identifies the peer.
+        trust: The chain of trust for verifying signatures, rooted in the organiser's public key.
+        client: The gRPC client for the coordinator, authenticated with the peer's credentials.
+        process: A random id for this process, which lets the host detect duplicate processes.
         is_returning: Whether this peer had saved credentials from an earlier start.
-        pipes: Tunnels the client's connections if the host has no open port.
+        pipes: The tunnels that carry the client's connections if the host has no open port.
     """
 
     invite: Invite
@@ -194,8 +191,8 @@ async def open_access(
 ) -> RunAccess:
     """Fetches and verifies a run's manifest, and requests credentials for this peer.
 
-    If the service is unreachable, a returning peer continues with the manifest and credentials on
-    its disk.
+    If the coordinator is unreachable, a returning peer continues with its saved manifest and
+    credentials.
 
     Args:
         stack: The exit stack that closes the client.
@@ -206,8 +203,8 @@ async def open_access(
         retry_for_s: How long to retry.
 
     Raises:
-        Refused: The service does not admit this peer. Only `DuplicateProcess` is retried.
-        Unreachable: The service does not answer.
+        Refused: The coordinator rejects this peer. Only `DuplicateProcess` is retried.
+        Unreachable: The coordinator is not responding.
         ConfigError: This machine has too little memory or disk space for the run.
     """
     key = load_or_create_key(root / KEY_FILE)
@@ -342,7 +339,10 @@ def _read_known_peers(folder: Folder) -> list[str]:
 
 
 def _contact_addresses(folder: Folder) -> list[str]:
-    """Returns the peer addresses in the contacts file, which exists even after a crash."""
+    """Returns the peer addresses in the contacts file.
+
+    `KNOWN_PEERS_FILE` is only written on exit, whereas the contacts file also exists after a crash.
+    """
     addresses: list[str] = []
     for contact in read_contacts(folder):
         if not is_hidden(contact.addresses):

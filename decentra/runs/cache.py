@@ -1,8 +1,8 @@
 """Locates this machine's cache of a run's model files, without using the network.
 
 `decentra.runs.reading.fetch` fills the cache, and the training process reads from it. The manifest
-(the run's immutable configuration) lists the files. "Small files" are all files other than weights,
-such as the model configuration and the tokenizer.
+(the run's immutable configuration) lists the files: the weights, and non-weight files such as the
+model configuration and the tokenizer.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from decentra.errors import ConfigError
 from decentra.hub.auxiliary_files import files_to_fetch, small_files_to_fetch
 from decentra.ids import RunId
 
-MODEL_MANIFEST = "model.manifest"  # written next to the folder once all small files are cached
+MODEL_MANIFEST = "model.manifest"  # written next to the folder once non-weight files are cached
 
 
 def run_state_dir(run: RunId) -> Path:
@@ -44,7 +44,7 @@ def missing_files(manifest: Manifest, folder: Path) -> list[str]:
 
 
 def cached_manifest(run: RunId) -> Manifest | None:
-    """Returns the run's manifest if all small files of its model are cached, else None."""
+    """Returns the run's manifest if all non-weight files of its model are cached, else None."""
     folder = model_folder(run)
     try:
         manifest = manifest_from_bytes((folder.parent / MODEL_MANIFEST).read_bytes())

@@ -155,14 +155,17 @@ def _describe_unfinished(state: RunState, num_rounds: int) -> str:
         return ""
     epochs_per_round = (stop.epochs or 0.0) / stop.num_slices
     return (
-        f"This is the model after round {num_rounds} of {last_round}, so it has had "
+        f"This is the model after round {num_rounds} of {last_round}, so it has been trained for "
         f"{num_rounds * epochs_per_round:.3g} of {last_round * epochs_per_round:g} epochs."
     )
 
 
 def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
     participant = state.participants[name]
-    lack = f"The model has {roster.coverage(state, name, num_rounds):.0%} of the training of {name}"
+    lack = (
+        f"The model includes {roster.coverage(state, name, num_rounds):.0%} of the training of "
+        f"{name}"
+    )
     if roster.is_dismissed(state, participant):
         return f"{lack}, whom the organiser has excluded."
 
@@ -208,7 +211,7 @@ def _advise_to_train_again(state: RunState, name: str, lacking_rounds: Sequence[
         )
     advice = f"The host no longer stores round {first - 1}."
     if state.is_over and state.progress == 1:
-        advice += f" The organiser can have all peers train their epochs again:{_order('resume')}"
+        advice += f" The organiser can have all peers repeat their epochs:{_order('resume')}"
     return advice
 
 
@@ -216,16 +219,16 @@ def _explain_cuts(state: RunState, participant: log.Participant) -> str:
     if participant.name in state.allowed or not state.manifest.outer.clipping:
         return "Its deltas are no longer compared with those of other peers."
     return (
-        "It may have much more data or different topics, may have changed its data or ended its "
-        f"loop early, or may be malicious. {advise_to_allow(participant.name)}"
+        "This peer may have much more data or different topics, may have changed its data or ended "
+        f"its loop early, or may be malicious. {advise_to_allow(participant.name)}"
     )
 
 
 def advise_to_allow(name: str) -> str:
     """Returns the `decentra allow` command for this peer, with a warning about its risk."""
     return (
-        "Without clipping it could degrade the model, so the organiser should exempt only "
-        f"someone trusted:{_order('allow', name)}"
+        "Without clipping, this peer could degrade the model, so the organiser should exempt it "
+        f"only if it is trusted:{_order('allow', name)}"
     )
 
 

@@ -29,13 +29,13 @@ def identify(text: str, config: PeerConfig) -> tuple[Invite, PeerConfig]:
     listing = ", ".join(name or "anybody" for name in invited.values())
     if not own:
         raise InviteError(
-            f"expected an invite for {config.name}, got one for {listing}; "
-            "ask for your own invite, or leave out --name"
+            f"expected an invite for {config.name}, got one for {listing}; ask for your own "
+            "invite, or omit --name"
         )
     if len(own) > 1:
         raise InviteError(
-            f"expected one invite, got {len(invited)}, for {listing}; "
-            "choose yours with --name NAME, or save it in a file of its own"
+            f"expected one invite, got {len(invited)}, for {listing}; choose yours with --name "
+            "NAME, or save it in a separate file"
         )
     (invite,) = own
     return invite, config.model_copy(update={"name": invited[invite] or config.name})

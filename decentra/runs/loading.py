@@ -5,7 +5,6 @@ Terms:
     Device plan: The devices, precision, parallelism and offloading chosen by
         `decentra.devices.plan`.
     Recipe run: A run that uses the built-in training script.
-    Packed experts: Frozen MoE experts that are quantized or memory-mapped from disk.
 """
 
 from __future__ import annotations
@@ -91,9 +90,9 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
             f"--strategy {request.strategy} is ignored: there is only one rank", stacklevel=2
         )
     if request.bits and request.bits != plan.workload.bits:
-        cause = "the checkpoint is quantized, and loads"
+        cause = "the checkpoint is already quantized and is loaded"
         if plan.num_ranks > 1 and not manifest.is_adapter:
-            cause = "several ranks hold all experts"
+            cause = "with multiple ranks, all experts are stored"
         warnings.warn(
             f"--bits {request.bits} is ignored: {cause} in {plan.workload.bits} bits",
             stacklevel=2,
@@ -133,11 +132,11 @@ def print_plan(manifest: Manifest, plan: DevicePlan, *, is_peer: bool) -> None:
         return
     need = forecast_resources(manifest, plan.workload)
     print(
-        f"it keeps up to {format_bytes(need['disk_bytes'])} on disk; a round sends up to "
-        f"{format_bytes(need['up_bytes_per_round'])} "
-        f"and receives {format_bytes(need['down_bytes_per_round'])}; "
-        "with an open port it also forwards updates to other peers",
-        f"it writes {describe_writes(manifest, need['written_bytes_per_round'])} to disk",
+        f"this peer stores up to {format_bytes(need['disk_bytes'])} on disk; a round sends up to "
+        f"{format_bytes(need['up_bytes_per_round'])} and receives "
+        f"{format_bytes(need['down_bytes_per_round'])}; with an open port it also forwards "
+        "updates to other peers",
+        f"this peer writes {describe_writes(manifest, need['written_bytes_per_round'])} to disk",
         sep="\n",
         file=sys.stderr,
         flush=True,
@@ -156,8 +155,8 @@ def print_adoption_notice(manifest: Manifest, plan: DevicePlan) -> None:
     max_bytes = peer_memory(manifest, largest).total_bytes
     if max_bytes > NOTABLE_GROWTH * usual_bytes:
         print(
-            f"it may adopt experts that no peer trains, up to {plan.max_held_experts} in all, "
-            f"and then needs up to {format_gib(max_bytes)}; "
+            "this peer may take over experts that no other peer trains, up to "
+            f"{plan.max_held_experts} in total, and then needs up to {format_gib(max_bytes)}; "
             f"--num-experts {plan.workload.num_experts} prevents that",
             file=sys.stderr,
             flush=True,
@@ -263,7 +262,10 @@ def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **argumen
     """
     is_loaded_whole = manifest.is_adapter and not manifest.has_experts
     if "quantization_config" in arguments and not is_loaded_whole:
-        raise ConfigError("quantization_config is for a dense model with an adapter: give bits")
+        raise ConfigError(
+            "quantization_config is only supported for a dense model with an adapter; pass bits "
+            "instead"
+        )
     source = model_source(manifest, folder)
     storage = storage_of(plan.workload, folder)
     trains_dense = manifest.model.size.trainable_dense > 0 and not manifest.is_adapter
@@ -352,7 +354,7 @@ def _load_adapted(folder: Path, base: str) -> Model:
 
     with adapter_view(folder, load_model_config(base)):  # validates before loading the base model
         model = _load_fitting(base)
-    if adapts_experts and named_projections(model):  # the base model's experts are packed
+    if adapts_experts and named_projections(model):  # the base experts are quantized or on disk
         add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
         load_adapter(model, adapter, folder)
         return model
@@ -372,8 +374,8 @@ def _load_fitting(source: Path | str) -> PreTrainedModel:
     plan = plan_inference(machine, size)
     if machine.accelerators and plan.device == "cpu":
         warnings.warn(
-            "the model does not fit this machine's GPU, so it runs on the CPU, which is many times "
-            "slower. Only training can keep a part of a model in main memory",
+            "the model does not fit in GPU memory, so it runs on the CPU, which is many times "
+            "slower. CPU offloading is only supported for training",
             stacklevel=2,
         )
     dtype = DTYPES[plan.precision]

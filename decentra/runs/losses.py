@@ -20,7 +20,7 @@ from decentra.protocol.run_state import RunState
 OUT_OF_DATE_ROUNDS = 20
 EARLIER_ROUND = "'decentra history' plots the losses, and 'pull --round' gets an earlier round."
 UNCHECKED = (
-    "No peer has reported a loss, so nobody has checked this model. Test it before you use it. "
+    "No peer has reported a loss, so this model has not been evaluated. Test it before you use it. "
     "A custom loop reports losses with swarm.log or swarm.evaluate, and a Trainer with "
     "logging_steps or do_eval."
 )

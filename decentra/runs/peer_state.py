@@ -53,8 +53,8 @@ def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
         is_empty_lock = path.name == "lock" and not path.lstat().st_size
         if not (is_safe or is_empty_lock):
             raise ConfigError(
-                f"{root} has files that are not a peer's, such as {path.name}; "
-                "give a folder that is new or empty with --dir"
+                f"{root} is not a peer's state directory: it contains other files, such as "
+                f"{path.name}; pass a new or empty folder with --dir"
             )
     folder.replace(CLAIM_FILE)
     return root

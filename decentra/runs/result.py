@@ -167,7 +167,7 @@ def _describe_choice(state: RunState, number: int) -> str:
     last_round = len(state.closed_rounds)
     choice = describe_choice(state.result, last_round)
     if number != state.result.round:
-        return f"This is round {number}, and not the run's result. {choice}"
+        return f"This is round {number}, which is not the run's result. {choice}"
     if number != last_round:
         return f"{choice} 'decentra pull --round last' gets the last weights."
     return choice
@@ -183,9 +183,9 @@ def _describe_no_gain(peers: list[PeerResult], kind: RunKind) -> str:
     if not without_gain:
         return ""
     names = format_some([peer["name"] for peer in without_gain], MAX_NAMED_PEERS)
-    advice = "Try more rows, fewer epochs or a lower learning rate."
+    advice = "Try more data, fewer epochs or a lower learning rate."
     if kind is RunKind.RECIPE:
         advice += " Held-out rows cannot show whether facts were learned; for that, use --memorise."
     if all(peer["coverage"] < MIN_COVERAGE for peer in without_gain):
-        advice = "The coverage is low, so train the missing rounds again."
+        advice = "Coverage is low; repeat the missed rounds."
     return f"The model has not improved on the held-out rows of {names}. {advice}"

@@ -1,11 +1,11 @@
-"""Accesses the organiser's run directory, and creates and reads invites to the run.
+"""Helpers for reading the organiser's run directory, and for creating and parsing invites.
 
 `decentra init` creates the directory. It holds the manifest (the run's immutable configuration),
 the organiser's signing key (the run key) and the initial weights. `decentra host` adds the host's
 state, including the invites that it printed.
 
 An invite contains two kinds of address. Bootstrap addresses are entry points to the p2p network.
-Service addresses reach the averaging service, which is the coordinator on the host. This module
+Service addresses are the endpoints of the coordinator, the gRPC server on the host. This module
 does not use the network.
 """
 
@@ -45,14 +45,16 @@ CERTIFICATE_FILE = "certificate"
 RUN_PUBLIC_KEY_FILE = "run.public"
 
 MAX_INVITE_FILE_BYTES = 1 << 20
-MAX_QUOTED_CHARS = 40  # Errors do not quote longer input, which could be part of a secret invite.
+# Longer input could be part of a secret invite, so errors quote it only if it looks like a path
+# (contains "/"), and then only its first 200 characters.
+MAX_QUOTED_CHARS = 40
 
 _MULTIADDRESS_HOST = re.compile(r"^/[^/]+/[^/]+")
 
 
 @dataclass(frozen=True)
 class ServicePort:
-    """The averaging service's listening port, and whether the NAT router forwards it."""
+    """The coordinator's listening port, and whether the NAT router forwards it."""
 
     port: int
     is_forwarded: bool = False
@@ -65,8 +67,9 @@ class RunDir:
         root: The folder.
         toml: The run's settings in human-readable form, which can be copied for another run.
         run_key_file: The organiser's private key.
-        initial_checkpoint: The initial weights and the model's files, named by their digests.
-        host: The host's state: its keys, the run log and its copy of the weights.
+        initial_checkpoint: The folder with the initial weights and the model's configuration and
+            tokenizer files. Each file is named after its content hash.
+        host: The folder with the host's keys, the run log and the host's copy of the weights.
     """
 
     def __init__(self, root: Path) -> None:
@@ -92,8 +95,9 @@ class RunDir:
             return manifest_from_bytes(path.read_bytes(), str(path))
         except ConfigError as error:
             raise ConfigError(
-                f"{error}; if another version of decentra made this run, "
-                "'pull' its model with that version and begin a new run with 'init --model'"
+                f"{error}; if this run was created by another version of decentra, export its "
+                "model with that version's 'decentra pull', and create a new run with 'decentra "
+                "init --model'"
             ) from None
 
     def run_key(self) -> Keypair:
@@ -101,7 +105,7 @@ class RunDir:
         return load_key(self.run_key_file)
 
     def layout(self, manifest: Manifest) -> Layout:
-        """Reads the layout, which groups the trainable tensors into units of synchronisation.
+        """Reads the layout, which specifies which trainable tensors are synchronised together.
 
         Raises:
             IntegrityError: The layout file is missing or does not match the manifest.
@@ -118,8 +122,8 @@ class RunDir:
         blob = Folder(self.initial_checkpoint).read(digest)
         if blob is None or digest_of(blob) != digest:
             raise IntegrityError(
-                f"{self.initial_checkpoint / digest} is missing or corrupt; "
-                "restore it from a copy, or create the run again"
+                f"{self.initial_checkpoint / digest} is missing or corrupt; restore it from a "
+                "backup, or create the run again"
             )
         return blob
 
@@ -135,8 +139,8 @@ class RunDir:
         if not self._saved_invites():
             self.manifest()  # raises a clearer error if this is not a run directory
             raise ConfigError(
-                f"no host has run in {self.root} yet; "
-                f"start it: {shell_command('decentra', 'host', self.root)}"
+                f"the host has never been started in {self.root}; start it with: "
+                f"{shell_command('decentra', 'host', self.root)}"
             )
         saved = self._saved_invites()[0]
         own_nodes = [address for address in saved.bootstrap if address not in saved.relays]
@@ -171,7 +175,7 @@ class RunDir:
             return ServicePort(split_address(services[0])[1] if services else 0)
 
     def invite(self, name: str | None = None) -> Invite:
-        """Returns an invite for the owner of this folder.
+        """Returns an invite for a user who passes the run directory in place of an invite.
 
         If the host printed an invite for `name`, that invite is returned. Otherwise, a new
         single-use invite is created that is valid for one day. If the run key is missing, the first
@@ -199,7 +203,7 @@ class RunDir:
         Args:
             token: Specifies whom the invite admits, and with which permissions.
             bootstrap: The multiaddresses of bootstrap nodes.
-            services: The addresses of the averaging service, as `host:port` or relay addresses.
+            services: The addresses of the coordinator, as `host:port` or relay addresses.
         """
         from decentra.protocol.auth.credentials import sign_token
 
@@ -237,7 +241,7 @@ def _loopback_multiaddress(address: str) -> str:
 def check_initial_checkpoint(
     folder: Path, manifest: Manifest, *, with_weights: bool = True
 ) -> None:
-    """Verifies the model's small files, and optionally its initial weights, against the manifest.
+    """Verifies the model's non-weight files, and optionally its weights, against the manifest.
 
     Raises:
         IntegrityError: A file is missing from `folder` or is corrupt.
@@ -254,8 +258,8 @@ def check_initial_checkpoint(
         path = folder / digest
         if not path.is_file() or digest_of(path.read_bytes()) != digest:
             raise IntegrityError(
-                f"{description}: {path} is missing or corrupt; "
-                "restore it from the copy you made at init"
+                f"{description}: {path} is missing or corrupt; restore it from a backup of the run "
+                "directory"
             )
 
 
@@ -267,26 +271,27 @@ def new_run(root: Path) -> RunDir:
     """
     if (root / MANIFEST_FILE).exists():
         raise ConfigError(
-            f"{root} already contains a run, and its settings "
-            "cannot be changed. Choose another directory"
+            f"{root} already contains a run. A run's settings are immutable; to use different "
+            "settings, choose another directory"
         )
     run = RunDir(root)
     if run.host.exists():  # a host replaces and deletes files there
         raise ConfigError(
-            f"{run.host} already exists, but that path is reserved "
-            "for the host's state. Choose another directory"
+            f"{run.host} already exists, and the host would overwrite its contents. Choose another "
+            "directory for the run"
         )
     return run
 
 
 def read_invite(text: str) -> Invite:
-    """Returns one invite for reading a run. If `text` has several, returns the first.
+    """Returns the first invite in `text`, for commands that accept any invite to the run.
 
-    The argument and exceptions are the same as for `read_invites`.
+    The argument and exceptions are the same as for `read_invites`. Also raises `InviteError` if the
+    invites belong to different runs.
     """
     first, *others = read_invites(text)
     if any(other.run_id != first.run_id for other in others):
-        raise InviteError("expected the invite of one run, got those of several; keep only one")
+        raise InviteError("the invites belong to different runs; pass only one")
     return first
 
 
@@ -310,12 +315,12 @@ def read_invites(text: str, name: str | None = None) -> list[Invite]:
     if text and os.path.exists(path):
         return _read_invite_file(path)
 
-    shown = f"a text of {len(text)} characters"
+    shown = f"the argument ({len(text)} characters)"
     if "/" in text or len(text) <= MAX_QUOTED_CHARS:
         shown = repr(text[:200])
     raise InviteError(
-        f"{shown}: no such file or folder, and an invite starts with {PREFIX!r}; give the invite "
-        "that 'decentra host' printed, a file that holds it, or the run's folder"
+        f"{shown} is not an invite (prefix {PREFIX!r}), and no such file or folder exists. Pass "
+        "the invite that 'decentra host' printed, a file containing it, or the run directory"
     )
 
 

@@ -48,8 +48,8 @@ def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
 
     def mismatch(name: str, count: int, claim: int) -> IntegrityError:
         return IntegrityError(
-            f"run '{manifest.name}' declares {name} = {claim}, but its config.json gives {count}. "
-            "Tell its organiser"
+            f"run '{manifest.name}' declares {name} = {claim}, but its config.json implies "
+            f"{count}. Contact the run's organiser"
         )
 
     for name in EXACT_COUNTS:
@@ -66,7 +66,7 @@ def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
     if announced.possible_bits != real.possible_bits:
         raise IntegrityError(
             f"run '{manifest.name}' declares a quantization that does not match its config.json. "
-            "Tell its organiser"
+            "Contact the run's organiser"
         )
     if has_experts and count_experts(meta_model) != manifest.model.num_experts:
         raise mismatch("num_experts", count_experts(meta_model), manifest.model.num_experts)

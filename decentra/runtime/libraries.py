@@ -40,7 +40,7 @@ def check_supported() -> None:
         version = installed.get(requirement.name)
         if version is not None and not requirement.specifier.contains(version, prereleases=True):
             raise VersionMismatch(
-                f"decentra needs {requirement}, and this machine has {requirement.name} {version}: "
+                f"decentra needs {requirement}, but this machine has {requirement.name} {version}: "
                 f"pip install '{requirement}'"
             )
 
@@ -55,8 +55,8 @@ def describe_differences(of_run: Mapping[str, str]) -> str:
     ours = ", ".join(f"{name} {installed[name]}" for name in differing)
     pins = " ".join(f"{name}=={of_run[name]}" for name in differing)
     return (
-        f"the run was created with {theirs}, and this machine has {ours} "
-        f"(to match it: pip install {pins})"
+        f"the run was created with {theirs}, but this machine has {ours} (to match it: pip install "
+        f"{pins})"
     )
 
 

@@ -106,7 +106,7 @@ def _render_plainly(_logger: object, _level: str, raw_fields: Mapping[str, Any])
     if event == "fetching-model":
         return f"downloading {fields['file']}: part {fields['part']}"
     if "what" in fields:
-        return f"an error while {fields['what']}: {reason}"
+        return f"error while {fields['what']}: {reason}"
     return reason or event
 
 

@@ -120,8 +120,8 @@ class Ranks:
         """Gathers all ranks' parts into rank 0's vector, and leaves the other vectors undefined.
 
         Args:
-            parts_N: fp32 [N] on the CPU. Each rank fills in its own elements and leaves the others
-                zero.
+            parts_N: This rank's copy of the vector, fp32 [N] on the CPU. Each rank fills in its own
+                elements and leaves the others zero.
         """
         if self.group is not None:
             bits_N = parts_N.view(torch.int32)  # an integer sum preserves the exact bits
@@ -146,6 +146,6 @@ def lost_rank_error(cause: RuntimeError) -> TrainingError:
     """Returns the error for a collective call that has failed."""
     reason = str(cause).partition("\n")[0][:300]
     return TrainingError(
-        "another rank of this peer has ended or cannot be reached, so the peer leaves the run; "
-        f"use --max-restarts to restart it automatically ({reason})"
+        "another rank of this peer has exited or is unreachable, so the peer leaves the run; use "
+        f"--max-restarts to restart it automatically ({reason})"
     )

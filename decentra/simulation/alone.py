@@ -112,8 +112,9 @@ def train_alone(
             splits = {"train": trainer.train_dataset, "held_out": trainer.eval_dataset or ()}
             folder = source.root.with_name(digest_of_inputs(str(peer.sft), [splits]))
             if not _has_checkpoint(folder) and _has_checkpoint(workspace):
-                activity.print_line("the rows or the options have changed, so training restarts")
-            if trainer.replay is not None:  # Sample before the adapter weights are loaded.
+                activity.print_line("the data or options have changed; restarting training")
+            # Replay needs samples from the base model, so generate them before loading the adapter.
+            if trainer.replay is not None:
                 trainer.replay.sample(trainer.accelerator)
             model = CommonModel(trainer.model, source.layout(manifest))
             model.load(read_initial_weights(source, manifest))
@@ -167,7 +168,7 @@ def _has_checkpoint(folder: Path) -> bool:
 def _create_run_once(workspace: Path, name: str, recipe: AdapterRecipe) -> RunDir:
     folder = workspace / digest_of(repr(recipe).encode())[:16]
     if unused := recipe.settings.keys() - {"seed", "inner", "licence", "description"}:
-        raise ConfigError(f"--set {min(unused)}: it would have no effect on one machine")
+        raise ConfigError(f"--set {min(unused)} has no effect in single-machine training")
     if not folder.exists():
         usual_epochs = defaults.MEMORISING_EPOCHS if recipe.memorises else defaults.EPOCHS
         num_epochs = recipe.num_epochs or usual_epochs
@@ -186,14 +187,14 @@ def _create_run_once(workspace: Path, name: str, recipe: AdapterRecipe) -> RunDi
 
 
 class _Checkpoints:
-    """Stores the latest weights and the weights of each validated epoch.
+    """Stores the latest weights and a checkpoint for each epoch that ends with validation.
 
     The constructor loads the latest checkpoint into the model, if one exists.
 
     Attributes:
         folder: The checkpoint directory.
         num_steps: The number of optimizer steps completed so far.
-        scores: The validation losses recorded so far, one entry per validated epoch.
+        scores: The validation losses recorded so far, one entry per validation.
     """
 
     def __init__(self, folder: Path, model: CommonModel) -> None:
@@ -214,7 +215,9 @@ class _Checkpoints:
         weights = {each.id: torch.empty(each.num_elements) for each in fragments}
         self._model.copy_to(weights)
         if not all(values.isfinite().all() for values in weights.values()):
-            raise TrainingError("the training has diverged; give a lower --sft learning_rate")
+            raise TrainingError(
+                "training diverged (non-finite weights); try a lower --sft learning_rate"
+            )
         shapes = {str(fragment): values.shape for fragment, values in weights.items()}
         scores = json.dumps([asdict(score) for score in self.scores])
         metadata = {"num_steps": str(self.num_steps), "scores": scores}
@@ -235,7 +238,7 @@ class _Checkpoints:
 
 
 class _Epochs(TrainerCallback):
-    """Trainer callback that resumes training, validates epochs and saves periodic checkpoints."""
+    """Trainer callback that resumes training, runs validation and saves periodic checkpoints."""
 
     def __init__(self, trainer: SwarmTrainer, name: str, checkpoints: _Checkpoints) -> None:
         assert trainer.steps_per_epoch is not None, "expected a local dataset"
@@ -286,7 +289,7 @@ class _Epochs(TrainerCallback):
             self._save_at = now + save_interval_s(self._moments.count_bytes(), now - began_at)
 
     def _validate(self, epoch: int) -> None:
-        """Records the epoch's held-out loss and general-text loss.
+        """Records the held-out loss, and the loss on fixed passages that measures forgetting.
 
         The held-out loss is computed as in `decentra eval`, so it does not depend on the training
         batch size.

@@ -48,14 +48,14 @@ class Experiment:
         model: The model that all arms use.
         initial_weights: The weights that each arm starts from.
         peers: The peers' names.
-        make_learner: Returns a new training loop over the given peers' rows, shuffled with the
-            given seed.
-        evaluate: Returns the model's test metrics, keyed by peer name. The key `report.EVERYBODY`
-            holds the metrics on all test rows.
-        optimizer: Overrides the run's outer optimizer.
-        held_out_loss: Returns the model's loss on a peer's held-out rows, or None if the peer has
-            no held-out rows. If this attribute is None, each arm uses its final weights.
-        answer: Returns the model's answers to the test rows.
+        make_learner: A function that creates a training loop over the given peers' rows, shuffled
+            with the given seed.
+        evaluate: A function that returns the model's test metrics, keyed by peer name. The key
+            `report.EVERYBODY` holds the metrics on all test rows.
+        optimizer: An outer optimizer to use instead of the run's.
+        held_out_loss: A function that returns the model's loss on a peer's held-out rows, or None
+            if the peer has none. If this attribute is None, each arm uses its final weights.
+        answer: A function that generates the model's answers to the test rows.
     """
 
     manifest: Manifest
@@ -224,7 +224,7 @@ def _stored(folder: Folder, label: str, train: Callable[[], ArmResult]) -> ArmRe
         result = train()
         folder.replace(name, result.model_dump_json().encode())
     else:
-        activity.print_line(f"{label}: finished earlier; to repeat it, delete {folder.root}")
+        activity.print_line(f"{label}: already finished; to rerun it, delete {folder.root}")
     return result
 
 
@@ -234,7 +234,7 @@ def _stored(folder: Folder, label: str, train: Callable[[], ArmResult]) -> ArmRe
 def check_arms(arms: Collection[str], num_seeds: int) -> None:
     """Raises ConfigError if `arms` is empty or has an unknown name, or if `num_seeds` < 1."""
     if not arms or not set(arms) <= set(ARMS):
-        raise ConfigError(f"arms: expected some of {', '.join(ARMS)}, got {list(arms)!r:.80}")
+        raise ConfigError(f"arms: expected a subset of {', '.join(ARMS)}, got {list(arms)!r:.80}")
     if num_seeds < 1:
         raise ConfigError(f"expected at least one seed, got {num_seeds}")
 

@@ -161,7 +161,9 @@ def _mean_by_rows(metrics: Mapping[str, Metrics], test: Mapping[str, Dataset[Any
 
 def _check_data(train: Mapping[str, Dataset[Any]], test: Mapping[str, Dataset[Any]]) -> None:
     if not test or not test.keys() <= train.keys():
-        raise ConfigError(f"test: expected rows of some of {list(train)}, got {list(test)}")
+        raise ConfigError(
+            f"test: expected a non-empty subset of the keys {list(train)}, got {list(test)}"
+        )
     for name, rows in [*train.items(), *test.items()]:
         if not length_of(rows):
             raise ConfigError(f"{name}: expected a dataset with a length and at least one row")

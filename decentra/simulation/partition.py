@@ -52,7 +52,7 @@ class Partition:
     ) -> None:
         if dirichlet is not None and (column is None or not 0 < dirichlet < np.inf):
             raise ConfigError(
-                "--dirichlet: expected a number above 0, such as 0.1, and --by COLUMN"
+                "--dirichlet must be a positive number, such as 0.1, and requires --by COLUMN"
             )
         self.names = [f"peer-{number + 1}" for number in range(num_peers)]
         self._column = column
@@ -98,7 +98,9 @@ class Partition:
         """
         path, split = split_location(location)
         if is_plain_text(path) or (path.is_dir() and not is_saved_dataset(path)):
-            raise DataError(f"{path}: --split expects one table; give each peer its own --data")
+            raise DataError(
+                f"{path}: --split expects one table; pass a separate --data for each peer"
+            )
         folder.mkdir()
         paths = {name: folder / f"{name}.jsonl" for name in self.names}
         num_rows = Counter[str]()

@@ -156,8 +156,8 @@ def _warn_of_overlap(
     num_trained = num_rows - unmatched.total()
     if num_trained:
         activity.print_line(
-            f"{num_trained} of the {num_rows} {what} are also trained on, so the scores look "
-            "better than they will be on new rows. Remove the duplicates from one of the files"
+            f"{num_trained} of the {num_rows} {what} are also trained on, so the scores are "
+            "too optimistic. Remove the duplicates from one of the files"
         )
 
 
@@ -191,7 +191,9 @@ def open_test_rows(run: Run, location: str | Path, options: CommonOptions) -> It
 def check_has_no_budget(sft: Mapping[str, Any]) -> None:
     """Raises ConfigError if the arguments override the run's training length or seed."""
     if own_budget := sft.keys() & {"max_steps", "num_train_epochs", "seed", "data_seed"}:
-        raise ConfigError(f"--sft {min(own_budget)}: the run's epochs and seed determine this")
+        raise ConfigError(
+            f"--sft {min(own_budget)} cannot be set: the run's epochs and seed determine it"
+        )
 
 
 def make_common_trainer(

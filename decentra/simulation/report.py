@@ -145,7 +145,7 @@ class SimulationReport:
         if num_seeds == 1:
             yield "Only one seed was run, so small differences may be noise."
         else:
-            yield f"These are means of {num_seeds} seeds, +- their standard deviation."
+            yield f"Values are the mean +- standard deviation over {num_seeds} seeds."
         for result in self.results:
             if result.choice and result.arm == "together":
                 yield f"Together, seed {result.seed}. {result.choice}"

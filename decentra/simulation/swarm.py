@@ -11,11 +11,7 @@ half of each round on transfers. This module performs no I/O.
 Terms:
 - Manifest: the run's immutable configuration.
 - Fragment: a group of parameters that is synchronised as a unit.
-- Reducer: the aggregator of a fragment's deltas.
 - Packet: a serialised, compressed delta or update.
-- Committed and live weights: the global model and a peer's local model.
-- Slice: one peer's local steps for one round of a synchronous run.
-- Share: the MoE experts that are assigned to one peer.
 
 Shapes: N elements per fragment, W words per packed fragment, S state vectors of the outer
 optimizer, L layers, E experts.
@@ -198,7 +194,7 @@ class _Peer:
     """The training and synchronisation state of a simulated peer.
 
     Attributes:
-        shifts: The pending updates that have not yet been applied to the peer's live weights.
+        shifts: The pending updates that have not yet been applied to the peer's local weights.
         sent: The peer's step and token counts when it sent its latest delta.
     """
 
@@ -264,7 +260,7 @@ class SimulatedSwarm:
         optimizer: Overrides the run's outer optimizer.
 
     Attributes:
-        weights: The committed weights. Each round allocates new tensors for them.
+        weights: The global weights. Each round allocates new tensors for them.
         num_rounds: The number of rounds started so far.
         costs: The cumulative network traffic and training time.
     """
@@ -500,7 +496,7 @@ class SimulatedSwarm:
         return SliceRound(steps, progress, is_last=self.is_over)
 
     def _apply(self, fragment: Fragment, result: RoundResult) -> None:
-        """Adds the update to the committed weights and queues each peer's live-weight change.
+        """Adds the update to the global weights and queues the change to each peer's weights.
 
         The update rules are listed in the table in `delta_tracker`.
         """

@@ -250,8 +250,8 @@ def check_free_disk(folder: Path, num_bytes: int, what: str) -> None:
     free_bytes = shutil.disk_usage(existing).free
     if num_bytes > free_bytes:
         raise ConfigError(
-            f"{what} needs {num_bytes / 1e9:.2f} GB in {folder}, and {free_bytes / 1e9:.2f} GB "
-            "are free there. Free some space, or use another disk"
+            f"{what} needs {num_bytes / 1e9:.2f} GB in {folder}, but only {free_bytes / 1e9:.2f} "
+            "GB are free. Free some space, or use another disk"
         )
 
 

@@ -352,8 +352,8 @@ def decode_weights(fragment: Fragment, blob: Buffer) -> Tensor:
     if not is_finite(values_N):
         raise RejectedPayload(
             "not-finite",
-            f"the weights of {fragment.id} hold infinite or NaN values; "
-            "fetch them from another peer",
+            f"the weights of {fragment.id} contain infinite or NaN values; fetch them from "
+            "another peer",
         )
     return values_N
 

@@ -149,9 +149,9 @@ class LogStore:
         is_new = application_id == 0 and file_format == 0
         if not is_new and application_id != _APPLICATION_ID:
             raise ConfigError(
-                f"{self._path} is a SQLite file of another program; give another path"
+                f"{self._path} is another program's SQLite file; use a different path"
             )
-        mismatch = f"log {self._path} has format {file_format}, this version reads {_FORMAT}"
+        mismatch = f"log {self._path} has format {file_format}, but this version reads {_FORMAT}"
         if file_format > _FORMAT:
             raise VersionMismatch(f"{mismatch}: install a newer decentra")
         if 0 < file_format < _FORMAT:

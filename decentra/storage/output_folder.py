@@ -45,12 +45,12 @@ class OutputFolder:
         self.root = root
         self._command = command
         if os.path.lexists(root) and not root.is_dir():
-            raise ConfigError(f"{root} is a file; give a folder that is new or empty")
+            raise ConfigError(f"{root} is a file; use a new or empty folder")
         listed = self._read_list()
         if listed is None and _top_level_names(root):
             raise ConfigError(
                 f"{root} is not empty, and 'decentra {command}' has no record of writing its "
-                "files. Give a folder that is new or empty"
+                "files. Use a new or empty folder"
             )
         self._listed = listed or set()
 
@@ -120,9 +120,9 @@ class OutputFolder:
             is_at_or_below = not paths.isdisjoint([path, *path.parents])
             if is_above or is_at_or_below:
                 raise ConfigError(
-                    f"{self.root / file.name} would be overwritten: "
-                    f"'decentra {self._command}' did not "
-                    "write it, or it was changed since. Move it away, or give another folder"
+                    f"{self.root / file.name} would be overwritten: 'decentra {self._command}' did "
+                    "not write it, or it has been modified since. Move it, or use a different "
+                    "folder"
                 )
 
     def _delete_listed(self) -> None:

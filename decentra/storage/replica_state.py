@@ -121,7 +121,7 @@ def read_replica_state(folder: Folder) -> ReplicaState | None:
         raise _damaged("the format header is missing")
     if int(first_line[1]) != STATE_FORMAT:
         raise VersionMismatch(
-            f"the file '{STATE_FILE}' in the state directory has format {int(first_line[1])}, and "
+            f"the file '{STATE_FILE}' in the state directory has format {int(first_line[1])}, but "
             f"this version reads {STATE_FORMAT}. Use the version of decentra that wrote it"
         )
     content = raw[first_line.end() :]

@@ -19,7 +19,9 @@ from torch import Tensor
 from decentra.errors import IntegrityError
 from decentra.ids import Buffer
 
-CHECKSUM = "crc32"  # The name of the last tensor, a checksum of all preceding bytes.
+# The checksum is stored as an extra tensor with this name, at the end of the file. It is the CRC-32
+# of all preceding bytes.
+CHECKSUM = "crc32"
 CHECKSUM_BYTES = 4
 HEADER_LENGTH_BYTES = 8
 READ_BYTES = 1 << 20

@@ -1,15 +1,14 @@
 """`decentra.SwarmCallback`, which connects a transformers or TRL `Trainer` to a run.
 
-The callback wraps a `Swarm`, whose networking runs in a separate process, the sidecar. "The run's
-weights" are the global model, as opposed to this peer's local weights. A synchronous run validates
-them in a few rounds to select its final model.
+The callback wraps a `Swarm`, whose networking runs in a separate process, the sidecar. A
+synchronous run validates the global model in a few rounds to select its final model.
 
 Limitations:
 - A `Trainer` may miss validation rounds if it selects its own best checkpoint, has several
   `eval_dataset`s, or makes only one step per round.
 - A `Trainer` cannot resume in the middle of a streaming dataset.
 - A `Trainer` cannot load its own checkpoints into an MoE from `fetch_run`. Joining again loads the
-  run's weights instead.
+  global model instead.
 """
 
 from __future__ import annotations
@@ -57,14 +56,14 @@ class SwarmCallback(TrainerCallback):
 
     A synchronous run divides each trainer's steps evenly among its rounds, so all trainers finish
     together. Training stops when the run ends. The final evaluation and the final checkpoint use
-    the run's weights. With `load_best_model_at_end`, the trainer ends with its own best checkpoint
+    the global model. With `load_best_model_at_end`, the trainer ends with its own best checkpoint
     instead.
 
     In a synchronous run, a restarted trainer resumes at the run's current step, with the matching
     data position and learning rate. It does not need a checkpoint for this. Use the `train` method
     to also resume automatically after `decentra excuse` or `decentra rollback`.
 
-    With `do_eval`, the trainer periodically evaluates the run's weights, and `decentra status`
+    With `do_eval`, the trainer periodically evaluates the global model, and `decentra status`
     shows the losses. If you set an `eval_strategy`, these extra evaluations happen only in a
     synchronous run, and only if `metric_for_best_model` is not set.
 
@@ -84,7 +83,7 @@ class SwarmCallback(TrainerCallback):
         self._invite = invite
         self._options = options
         self._stop_reason = ""
-        self._evaluation = ExitStack()  # open while the model holds the run's weights
+        self._evaluation = ExitStack()  # open while the model holds the global weights
         self._evaluated_weights: Literal["first", "newest", "last"] | None = None
         self._has_tried_base = False
         self._first_step: int | None = None  # the step that the trainer was fast-forwarded to
@@ -214,7 +213,7 @@ class SwarmCallback(TrainerCallback):
         is_own = args.eval_strategy != "no" and self._evaluated_weights is None
         if "eval_loss" in metrics and not is_own:
             if self._evaluated_weights not in ("newest", "last"):
-                return  # the loss may be from the base model instead of the run's weights
+                return  # the loss may be from the base model instead of the global model
             del metrics["eval_loss"]  # `on_evaluate` reports it as the held-out loss
         if self.swarm is not None:
             self.swarm.log(metrics)
@@ -259,7 +258,7 @@ class SwarmCallback(TrainerCallback):
         # If the script has an `eval_strategy`, the base model's loss would distort its loss curve.
         can_show_base = hasattr(model, "disable_adapter") and args.eval_strategy == "no"
         if lacks_initial_loss and can_show_base and not swarm.is_over:
-            # This bypasses the schedule, so the run's weights are evaluated after the next step.
+            # This bypasses the schedule, so the global model is evaluated after the next step.
             self._has_tried_base = True
             self._evaluation.enter_context(_without_adapter(model))
             self._evaluated_weights = "first"

@@ -1,8 +1,8 @@
-"""Schedules a trainer's evaluations of the run's shared weights, and records the losses.
+"""Schedules a trainer's evaluations of the global model, and records the losses.
 
-Between rounds, a peer's local weights differ from the run's weights (the global model). To evaluate
-the global model, the trainer swaps its weights in temporarily. It gets them from the sidecar, the
-networking process next to the trainer. The held-out loss is measured on the peer's validation data.
+Between rounds, a peer's local weights differ from the global model. To evaluate the global model,
+the trainer swaps its weights in temporarily. It gets them from the sidecar, the networking process
+next to the trainer. The held-out loss is measured on the peer's validation data.
 The general-text loss is measured on a few fixed passages, and indicates catastrophic forgetting.
 """
 
@@ -31,12 +31,12 @@ class HeldOutLosses:
     """Runs evaluations and tracks a trainer's held-out losses. Call its methods on every rank.
 
     Args:
-        session: The sidecar session, which swaps the run's weights into the model.
+        session: The sidecar session, which swaps the global weights into the model.
         figures: The peer's metrics, which receive the held-out and general-text losses.
-        wait_for_slice: Called after an evaluation. Blocks until the trainer may step again.
+        wait_for_slice: A function that blocks after an evaluation until the trainer may step again.
 
     Attributes:
-        loss: The most recent held-out loss of the run's weights.
+        loss: The most recent held-out loss of the global model.
         round: The round of the weights that were most recently evaluated during training.
         weights: The hash of those weights.
         initial_loss: The held-out loss of the run's initial weights.
@@ -60,7 +60,7 @@ class HeldOutLosses:
 
     @property
     def is_due(self) -> bool:
-        """Whether the run's weights should be evaluated now."""
+        """Whether the global model should be evaluated now."""
         session = self._session
         if session.ending is not None or session.stop is not None:
             return False
@@ -73,7 +73,7 @@ class HeldOutLosses:
         return session.channel.ranks.is_true_on_any(is_due)
 
     def evaluate(self, measure_loss: Callable[[], float]) -> None:
-        """Calls `measure_loss` on the run's weights if an evaluation is due or training is over."""
+        """Calls `measure_loss` on the global model if an evaluation is due or training is over."""
         if self._session.has_last_weights:
             self.loss = float(measure_loss())
         elif self.is_due:
@@ -127,7 +127,7 @@ class HeldOutLosses:
 
     @contextmanager
     def initial_weights(self) -> Iterator[bool]:
-        """Swaps in the run's weights like `run_weights`, without delaying the next evaluation.
+        """Swaps in the global weights like `run_weights`, without delaying the next evaluation.
 
         Yields:
             Whether the model holds the weights of round 0.

@@ -60,7 +60,7 @@ class PeerFigures:
         self.stats = replace(self.stats, logged=with_metrics(self.stats.logged, others))
 
     def add_held_out_loss(self, loss: float, round_number: int) -> None:
-        """Records a held-out loss of the run's weights, and updates the loss trend."""
+        """Records a held-out loss of the global model, and updates the loss trend."""
         self._held_out.add_evaluation(loss, round_number)
         self._report_rise()
 

@@ -6,9 +6,8 @@ this module, which never waits for the sidecar or sends messages to it.
 Terms:
 - Role: a tensor is shared (averaged across peers), frozen (not trained) or personal (local to one
   peer and never sent).
-- Fragment: a group of shared tensors that is synchronised as a unit.
-- Transfer: one operation on a fragment's weights, such as "snapshot" (copy them out), "load"
-  (overwrite them) or "shift" (add a vector to them).
+- Transfer: one operation on a fragment (a group of shared tensors), such as "snapshot" (copy the
+  weights out), "load" (overwrite them) or "shift" (add a vector to them).
 - Exchange: a set of transfers between two optimizer steps.
 """
 

@@ -71,7 +71,7 @@ class SidecarSession:
     Args:
         model: The trainer's model.
         channel: The channel to the sidecar. It must not be open yet.
-        make_report: Returns a report with the trainer's current totals.
+        make_report: A function that returns a report with the trainer's current totals.
 
     Attributes:
         seed: The peer's shuffling seed. Set when training starts.
@@ -209,7 +209,7 @@ class SidecarSession:
         self.evaluated_weights = request.weights
         try:
             evaluating = self.time_sheet.spending_on("evaluation_s")
-            with activity.step("evaluating the shared model"), evaluating:
+            with activity.step("evaluating the global model"), evaluating:
                 yield bool(request.fragments)
         finally:
             self._model.end_evaluation(request.fragments, self.channel.ranks)
@@ -344,10 +344,10 @@ class SidecarSession:
     def _restart_sidecar(self) -> None:
         if not self._model.is_attached:  # it failed during startup, so a restart would fail too
             self.ending = messages.SidecarEnded(
-                "the process that exchanges weights exited during startup; see its output"
+                "the sidecar (networking) process exited during startup; see its output"
             )
             return
-        warnings.warn("the process that exchanges weights was killed; restarting it", stacklevel=5)
+        warnings.warn("the sidecar (networking) process was killed; restarting it", stacklevel=5)
         self._model.detach()
         self._start_sidecar()
 

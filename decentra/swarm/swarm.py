@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 Batch = TypeVar("Batch")
 
 INITIAL_LOSS_SCALE = 2.0**16  # the default of `GradScaler`
-DEFAULT_STOP_REASON = "it was asked to stop"
+DEFAULT_STOP_REASON = "a stop was requested"
 STEP_ADVICE = (
     "With a single optimizer, use Swarm(invite, model, optimizer). If the loop has several, "
     "creates a new one in each epoch, or modifies weights after optimizer.step(), pass a list of "

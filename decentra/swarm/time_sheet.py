@@ -27,7 +27,7 @@ class TimeSheet:
     Time outside any `spending_on` block is attributed to training steps.
 
     Args:
-        clock: Returns the current time in seconds.
+        clock: A function that returns the current time in seconds.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:

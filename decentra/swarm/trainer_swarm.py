@@ -1,10 +1,8 @@
-"""An internal subclass of `Swarm` with extra features for `SwarmCallback` and the recipe.
+"""An internal subclass of `Swarm` with extra features for `SwarmCallback` and `decentra join`.
 
 Terms:
-- Recipe: the built-in training script, which `decentra join` runs.
 - Row: one example of a dataset.
 - Shard: a range of rows of the run's public dataset. The host assigns shards to peers.
-- Slice: one peer's local steps for one round of a synchronous (sync) run.
 - Stage: a phase of a run with its own length, learning rate and dataset.
 """
 
@@ -118,7 +116,7 @@ class TrainerSwarm(Swarm):
 
         Args:
             cursor: The position in the dataset.
-            is_outdated: Returns whether the run has switched to another dataset.
+            is_outdated: A function that returns whether the run has switched to another dataset.
 
         Returns:
             The unread rows of each assigned shard, keyed by shard number. The result is empty only

@@ -1,6 +1,5 @@
-"""Evaluates the shared model on a peer's held-out rows, and measures forgetting on general text.
+"""Evaluates the global model on a peer's held-out rows, and measures forgetting on general text.
 
-The shared model is the run's global model, and the held-out rows are the peer's validation set.
 Catastrophic forgetting is measured as the increase in loss on three fixed passages, relative to the
 base model.
 """

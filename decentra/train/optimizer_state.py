@@ -1,7 +1,7 @@
 """Saves and restores Adam's moments and the loss scale across restarts of a peer.
 
 A freshly initialised Adam takes full-size steps, even if the peer has nearly converged. These steps
-pull the shared model towards this peer's data, and it forgets the data of smaller peers. The
+pull the global model towards this peer's data, and it forgets the data of smaller peers. The
 moments remain useful when the weights have changed, so they are also restored after missed rounds
 or a rollback.
 
@@ -86,7 +86,7 @@ class OptimizerFile:
         self._is_kept = is_adam and not optimizer.defaults["amsgrad"]
         if not self._is_kept:
             activity.print_line(
-                f"the state of {type(optimizer).__name__} is not kept across restarts; "
+                f"the state of {type(optimizer).__name__} is not saved across restarts; "
                 "only torch's Adam and AdamW without amsgrad are supported"
             )
 
@@ -171,10 +171,10 @@ class OptimizerFile:
         try:
             reader: Any = open_tensors(self._path)
             if reader.metadata() != self._metadata:
-                raise IntegrityError("it is from another run")
+                raise IntegrityError("the file belongs to another run")
             for name in shapes.keys() & reader.keys():
                 if tuple(reader.get_slice(name).get_shape()) != shapes[name]:
-                    raise IntegrityError(f"its {name} has a different shape")
+                    raise IntegrityError(f"{name} has a different shape")
         except FileNotFoundError:
             return None
         except (OSError, IntegrityError) as error:

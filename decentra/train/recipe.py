@@ -29,7 +29,7 @@ def make_trainer(
     """Returns a trainer whose `train` method joins the run and trains until the run ends.
 
     Args:
-        run: Provides the model, tokenizer and training arguments. Returned by `fetch_run`.
+        run: The `Run` from `fetch_run`, which has the model, tokenizer and training arguments.
         peer: This peer's data and device settings. `peer.sft` overrides the run's `SFTConfig`
             arguments.
         swarm_options: Keyword arguments for `decentra.Swarm`, or None to train without peers.
@@ -81,7 +81,7 @@ def make_trainer(
         model=run.model(plan=plan),
         args=SFTConfig(**arguments),
         train_dataset=rows,
-        eval_dataset=held_out,  # the shared model is evaluated on these rows
+        eval_dataset=held_out,  # the global model is evaluated on these rows
         processing_class=run.tokenizer(),
         run=run,
         plan=plan,

@@ -88,7 +88,7 @@ class Run:
     """A run that uses the built-in recipe, as returned by `fetch_run`.
 
     Attributes:
-        folder: The directory with the model's small files, such as its config and tokenizer.
+        folder: The directory with the model's auxiliary files, such as its config and tokenizer.
         manifest: The run's immutable settings.
         invite: The invite, which is used to download the weights if the host serves them.
         trust_tokenizer: Whether to use the run's tokenizer and chat template even if they differ
@@ -382,7 +382,7 @@ def _precision_arguments(precision: Precision, overrides: Mapping[str, Any]) -> 
 
 
 def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
-    """Returns the run for an invite, downloading its manifest and small files if necessary.
+    """Returns the run for an invite, downloading its manifest and auxiliary files if necessary.
 
     `Run.model` downloads the pretrained weights later, from the Hub or from the host.
 

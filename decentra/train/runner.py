@@ -212,7 +212,7 @@ def _evaluate_own_rows(trainer: SwarmTrainer, swarm: TrainerSwarm) -> float | No
         return None
     rows = trainer.train_dataset  # may contain many copies of each row
     sample = rows.select(evenly_spaced_indices(len(rows), MAX_SCORED_OWN_ROWS).tolist())
-    with activity.step("evaluating the shared model"):
+    with activity.step("evaluating the global model"):
         return float(trainer.evaluate(sample)["eval_loss"])
 
 
@@ -227,7 +227,7 @@ def wrapping_libraries() -> Iterator[None]:
         if is_raised_by_decentra(error):
             raise  # this is a bug in decentra, not an invalid argument or row
         reason = f"{type(error).__name__}: {str(error)[:1000]}"
-        raise ConfigError(f"TRL cannot train this: {reason}") from error
+        raise ConfigError(f"TRL rejected the training arguments or data: {reason}") from error
     except RuntimeError as error:
         if is_failed_collective(error):
             raise lost_rank_error(error) from error

@@ -295,7 +295,7 @@ class SwarmTrainer(SFTTrainer):
     def _refuse_unused_arguments(self) -> None:
         for name in self.unused_arguments:
             if getattr(self.args, name) != getattr(SFTConfig, name):
-                raise ConfigError(f"sft.{name} would have no effect in this run: remove it")
+                raise ConfigError(f"sft.{name} has no effect in this run; remove it")
 
     def _warn_of_other_step_size(self) -> None:
         accumulation_steps = (self.manifest.sft or {}).get("gradient_accumulation_steps")
@@ -398,6 +398,6 @@ def _check_same_rows(train: Dataset, held_out: Dataset | None) -> None:
     if least != most:
         raise ConfigError(
             f"expected the same rows on all ranks, but they have {least[0]} to {most[0]} training "
-            f"rows and {least[1]} to {most[1]} held-out rows. Give every node the same data and "
-            "options; the data is split among the ranks automatically"
+            f"rows and {least[1]} to {most[1]} held-out rows. Use the same data and options on "
+            "every node; the data is split among the ranks automatically"
         )

@@ -117,7 +117,7 @@ def test_a_message_that_was_accepted_can_be_passed_on(data: st.DataObject) -> No
 
 def test_a_huge_signer_is_refused_at_once() -> None:
     statement = dump(pb.SignedStatement(signer=b"\xff" * (1 << 20), signature=bytes(64)))
-    with pytest.raises(Refused, match="32 bytes"):
+    with pytest.raises(Refused, match="32-byte"):
         credentials.verify_bytes(statement, "join", "run", None)
 
 

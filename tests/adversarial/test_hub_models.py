@@ -118,7 +118,7 @@ def test_many_small_files_are_not_downloaded(hub: FakeHub) -> None:
     for letter in "ABCDE":
         (hub.folder / f"LICENSE-{letter}").write_text("a licence")
         hub.claimed_bytes[f"LICENSE-{letter}"] = sanitiser.MAX_FILE_BYTES
-    with pytest.raises(IntegrityError, match="besides its weights"):
+    with pytest.raises(IntegrityError, match="of non-weight files"):
         run.tokenizer()
 
 

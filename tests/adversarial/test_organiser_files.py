@@ -195,7 +195,7 @@ def test_a_hostile_manifest_is_refused(fields: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"num_hidden_layers": 10**9}, "layers at most"),
+        ({"num_hidden_layers": 10**9}, r"expected at most \d+ layers"),
         ({"num_hidden_layers": 3}, "declares dense_parameters"),
         ({"vocab_size": 10**10}, "declares dense_parameters"),
     ],
@@ -274,7 +274,7 @@ def test_empty_tensors_do_not_make_a_layout_large(honest: RunDir) -> None:
     manifest = honest.manifest()
     model = manifest.model.model_copy(update={"num_experts": 4096})
     tensors = [(str(number), (4096, 0), ModuleId("experts")) for number in range(257)]
-    with pytest.raises(IntegrityError, match="tensors, but the maximum"):
+    with pytest.raises(IntegrityError, match=r"expected at most \d+ tensors"):
         unpack_layout(pack_layout(tensors, {}), manifest.model_copy(update={"model": model}))
 
 

@@ -147,4 +147,4 @@ def test_a_forged_invite_does_not_get_the_state_of_a_real_run(
     write(root, {"blobs/weights": "the only copy"})
     result = decentra("store", replace(real, **forged).encode(), "--wait", "0")
     assert (root / "blobs/weights").is_file()
-    result.refused(2, "another run")
+    result.refused(2, "a different run")

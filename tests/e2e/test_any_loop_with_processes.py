@@ -104,7 +104,7 @@ def test_a_model_with_every_role_is_pulled_as_its_peers_have_it(cluster: LocalCl
     assert [read_outcome(cluster.root, peer).warnings for peer in range(NUM_PEERS)] == [[], []]
 
     said = decentra("pull", invite, cluster.root / "again").out
-    assert "each peer keeps its own: head.0.weight, head.0.bias. " in said
+    assert "are not included: head.0.weight, head.0.bias. " in said
     peers = cluster.peers_by_name(invite)
     assert [peers[f"peer{peer}"]["coverage"] for peer in range(NUM_PEERS)] == [1.0, 1.0]
     roles = cluster.run("show", invite)["tensors"]

@@ -55,7 +55,7 @@ def kill_sidecar() -> None:
             child.wait()
 
 
-@pytest.mark.filterwarnings("ignore:the process that exchanges weights was killed")
+@pytest.mark.filterwarnings("ignore:the sidecar .networking. process was killed")
 def test_a_trainer_is_refused_when_the_run_moves_and_the_advised_line_follows_it(
     invite: str, tmp_path: Path
 ) -> None:

@@ -11,7 +11,7 @@ from tests.support.processes import LocalCluster, final_weights, read_log
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(200)]
 
-PRIVACY_WARNING = "controls the program that reads your rows"
+PRIVACY_WARNING = "training examples can be reconstructed exactly"
 STOP_REASON = "enough for today"
 
 

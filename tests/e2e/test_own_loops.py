@@ -166,11 +166,11 @@ def test_finished_loops_wait_and_end_with_one_model(cluster: LocalCluster) -> No
     cleo = run.loop("cleo", "--steps", "40").start()
 
     # Ctrl-C ends the wait, and the rest of the script still runs.
-    cluster.wait_for("cleo to finish her steps", lambda: "done; waits for" in cleo.err)
+    cluster.wait_for("cleo to finish her steps", lambda: "training; waiting for" in cleo.err)
     cleo.signal(signal.SIGINT)
     assert cleo.wait_for_success(30)["weights"]
 
-    cluster.wait_for("anna to finish her steps", lambda: "done; waits for" in anna.err)
+    cluster.wait_for("anna to finish her steps", lambda: "training; waiting for" in anna.err)
     signal_file.touch()
     assert_end_with_equal_weights(anna, ben)
     run.end_host()

@@ -53,7 +53,7 @@ class Group:
         peer = self.join(name)
 
         def may_leave() -> bool:
-            return "has stored your part" in peer.err or not peer.is_running
+            return "has stored your deltas" in peer.err or not peer.is_running
 
         self.cluster.wait_for("a stored slice", may_leave, DEADLINE_S)
         if peer.is_running:

@@ -80,7 +80,7 @@ def test_status_warns_of_many_rows_that_are_left_out(tmp_path: Path) -> None:
 
     (anna,) = (peer for peer in status["peers"] if peer["name"] == "anna")
     assert anna["left_out"]["num_rows"] == pytest.approx(anna["left_out"]["num_read"] / 2, rel=0.4)
-    assert "anna has left out" in status["left_out_warning"]
+    assert "anna has skipped" in status["left_out_warning"]
     assert anna["time_spent"]["steps"] > 0
 
 

@@ -92,7 +92,7 @@ def test_a_killed_host_gives_the_updates_that_it_had_stored(
     (run_folder / "host" / "blobs" / dense.steps[-1].update).unlink()
     result = decentra("pull", str(run_folder), str(tmp_path / "model"), "--json")
     assert result.json["num_rounds"] == finished.pulled["num_rounds"] - 1
-    assert "lacks the newest updates" in result.err
+    assert "is missing the newest updates" in result.err
 
 
 def test_damaged_weights_are_refused(finished: FinishedRun, tmp_path: Path) -> None:

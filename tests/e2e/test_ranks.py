@@ -149,7 +149,7 @@ def test_ranks_that_run_out_of_memory_go_on_with_smaller_micro_batches(
     job.launcher = (sys.executable,)  # a forked process would not run that module
 
     result = job.start().wait_for_success(DEADLINE_S)
-    assert "restarting with a plan" in job.err
+    assert "restarting with a device plan" in job.err
     assert "micro-batches of 2" in job.err
     assert result["held_out_loss"] < result["initial_held_out_loss"]
 
@@ -215,7 +215,7 @@ def test_a_peer_that_runs_out_of_memory_goes_down_to_4_bits(cluster: LocalCluste
     peer.launcher = (sys.executable,)
 
     result = peer.start().wait_for_success(DEADLINE_S)
-    assert peer.err.count("restarting with a plan") == 2
+    assert peer.err.count("restarting with a device plan") == 2
     assert "frozen weights in 4 bits" in peer.err
     assert result["held_out_loss"] < result["initial_held_out_loss"]
 
@@ -291,7 +291,7 @@ def test_two_nodes_with_disks_of_their_own_are_one_peer(cluster: LocalCluster) -
     result = nodes[0].wait_for_success(DEADLINE_S)
     nodes[1].wait_for_success(DEADLINE_S)
     assert result["held_out_loss"] < result["initial_held_out_loss"]
-    assert "each of 2 ranks holds the whole model" in nodes[0].err
+    assert "the model is replicated on 2 ranks" in nodes[0].err
     assert "micro-batches of 1" in nodes[0].err
     assert not nodes[1].out
     assert not (cluster.root / "node1").exists(), "only rank 0 has a state directory"

@@ -65,7 +65,7 @@ def test_every_screen_says_that_a_loop_has_diverged(run: Path) -> None:
 
 def test_pull_says_if_no_loop_has_reported_a_loss(run: Path) -> None:
     train(run, "anna")
-    assert "nobody has checked" in decentra("pull", run, run.with_name("model")).out
+    assert "has not been evaluated" in decentra("pull", run, run.with_name("model")).out
 
 
 def test_figures_of_an_earlier_budget_count_for_nobody_else(run: Path) -> None:

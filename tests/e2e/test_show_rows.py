@@ -33,4 +33,4 @@ def test_show_marks_the_trained_part_and_counts_the_rows(tmp_path: Path) -> None
     assert result["left_out"]["no messages"]["origins"] == [f"{data}, line 1"]
     assert result["row"]["parts"][-1] == {"text": "lazy<|eot|>", "is_trained": True}
     assert "a dog?<|eot|><|start_header|>assistant<|end_header|>[[lazy<|eot|>]]" in printed
-    assert "rows: 3 read, 1 left out, 1 cut" in printed
+    assert "rows: 3 read, 1 left out, 1 truncated" in printed

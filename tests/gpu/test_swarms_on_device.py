@@ -252,5 +252,5 @@ def test_the_doctor_finds_the_device_well(device: torch.device) -> None:
     result = run_command("doctor", "--train", "--device", str(device))
     print(f"\n{result.out}")
     assert result.code == 0
-    assert f"it trains on {device}" in result.out
+    assert f"training on {device}" in result.out
     assert result.out.count("frozen weights in 4 bits") == 2

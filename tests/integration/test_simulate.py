@@ -273,4 +273,4 @@ def test_each_arm_is_scored_at_its_best_round() -> None:
     decentra("init", "run", "--model", base, *rules)
     _, *trained = decentra("simulate", "run", *data, "--json").json["results"]
     for result in trained:
-        assert "clearly better than the last round for anna, ben" in result["choice"]
+        assert "clearly lower than in the last round for anna, ben" in result["choice"]

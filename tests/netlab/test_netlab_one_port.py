@@ -123,7 +123,7 @@ def test_doctor_tells_a_relay_that_is_down_from_a_host_that_is_down(homes: Homes
     peer.interrupt()
 
     relay.kill()
-    assert "others cannot reach you" in homes.problems(ORGANISER, folder)["reach"]["detail"]
+    assert "cannot reach it" in homes.problems(ORGANISER, folder)["reach"]["detail"]
     assert "the relay's operator" in homes.problems("a", invite)["relay"]["fix"]
     relay.start()
     homes.cluster.wait_for("the relay", lambda: "--via" in relay.out_since_start)
@@ -137,7 +137,7 @@ def test_one_forwarded_port_is_enough_and_doctor_agrees(homes: Homes) -> None:
     folder = str(homes.run.root)
     host, started = homes.host("--address", f"{ROUTER_ADDRESS}:{PUBLIC_PORT}")
     invite = started["invite"]
-    assert "others cannot reach you" in homes.problems(ORGANISER, folder)["reach"]["detail"]
+    assert "cannot reach it" in homes.problems(ORGANISER, folder)["reach"]["detail"]
 
     homes.lab.forward(PUBLIC_PORT, ORGANISER, 7411)
     assert homes.problems(OUTSIDE, invite) == {}

@@ -186,7 +186,7 @@ def test_a_peer_that_asks_for_fewer_experts_is_told_why_it_keeps_them() -> None:
         world = await start_with_shares(ANNA)
         await leave(world, ANNA)
         await join(world, ANNA, num_experts=1)
-        assert "trains experts 0-1, more than it asked for" in notices_of(world, ANNA)[-1]
+        assert "trains experts 0-1, more than requested" in notices_of(world, ANNA)[-1]
 
     run(scenario())
 

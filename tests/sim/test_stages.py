@@ -111,7 +111,7 @@ async def test_only_the_run_key_starts_a_stage_and_only_once() -> None:
     signed_log = SignedLog(world.manifest, world.new_trust())
     signed_log.extend(world.service.signed_log.tail)
     sign = partial(sign_entries, world.host.key, world.manifest.run_id(), signed_log.position)
-    with pytest.raises(IntegrityError, match="without the run key"):
+    with pytest.raises(IntegrityError, match="not signed with the run key"):
         signed_log.extend(sign([forged]))
     signed_log.extend(sign([old]))
     assert signed_log.state.stage.spec.peak_lr == 0.002

@@ -13,7 +13,7 @@ from decentra.storage.replica_state import read_replica_state
 from tests.support.processes import final_weights
 
 DENSE = FragmentId("dense/0")
-SIDECAR_RESTART = "the process that exchanges weights was killed"  # in a trainer's log
+SIDECAR_RESTART = "the sidecar (networking) process was killed"  # in a trainer's log
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 SWITCH_NOTICE = (
     "the organiser may switch to another dataset on the Hugging Face Hub; this peer then prints "
-    "its name and reads it. It contacts no other URL without your consent"
+    "the new dataset's name and reads it. No other URL is contacted without your consent"
 )
 
 
@@ -51,7 +51,9 @@ def agree_on_dataset(
         return config
     if config.data:
         if config.dataset is not None:
-            raise ConfigError("--data replaces the run's dataset; leave out --data or --dataset")
+            raise ConfigError(
+                "--data replaces the run's dataset; pass either --data or --dataset, not both"
+            )
         activity.print_line("this peer trains on its --data instead of the run's dataset")
         return config
 

@@ -57,9 +57,9 @@ NumExpertsOpt = Annotated[
 DataOpt = Annotated[
     list[Path] | None,
     typer.Option(
-        help="training data: a text, CSV, JSONL or Parquet file, or a folder; repeatable; "
-        "default: the run's public dataset. The organiser and other peers may be able to recover "
-        "your data: see 'decentra show'"
+        help="training data: a text, CSV, JSONL or Parquet file, or a folder; repeatable; default: "
+        "the run's public dataset. The organiser and other peers may be able to reconstruct your "
+        "data: see 'decentra show'"
     ),
 ]
 EvalDataOpt = Annotated[
@@ -265,13 +265,13 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
         return
     if result.held_out_loss is not None and swarm.evaluations.initial_loss is not None:
         activity.print_line(
-            "the shared model's loss on text that you did not train on: "
-            f"{result.held_out_loss:.3f}, initially {swarm.evaluations.initial_loss:.3f}"
+            f"the shared model's loss on held-out data: {result.held_out_loss:.3f}, initially "
+            f"{swarm.evaluations.initial_loss:.3f}"
         )
     if outcome.own_rows_loss is not None:
         activity.print_line(
-            f"the shared model's loss on your rows: {outcome.own_rows_loss:.3f}. It was trained on "
-            "them, so expect a higher loss on new rows; 'decentra eval' also measures accuracy"
+            f"the shared model's loss on your training data: {outcome.own_rows_loss:.3f}. Expect a "
+            "higher loss on unseen data; 'decentra eval' also measures accuracy"
         )
     if swarm.result.get("coverage"):
         _print_summary(result.summary, is_over=swarm.result["is_over"])

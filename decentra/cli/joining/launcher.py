@@ -98,17 +98,17 @@ def restart_with_fallback(
     """
     if error.fallback is None:
         raise TrainingError(
-            f"{error}, and no plan needs less memory. Close other programs, leave out --bits, or "
+            f"{error}, and no device plan needs less memory. Close other programs, omit --bits, or "
             "use shorter sequences (--sft max_length=N) or, with 'join', fewer experts "
             "(--num-experts)"
         ) from error
     fallback = str(error.fallback)
-    notice = f"{error}; restarting with a plan that needs less memory"
+    notice = f"{error}; restarting with a device plan that needs less memory"
     if not job.is_rank():
         activity.print_line(notice)
         _replace_process([*_COMMAND, *arguments], invite, {job.FALLBACK_VARIABLE: fallback})
     if not job.leave_note(job.FALLBACK_NOTE, fallback):
-        notice = f"{error}. Start the job again with {job.FALLBACK_VARIABLE}={fallback}"
+        notice = f"{error}. Restart the job with {job.FALLBACK_VARIABLE}={fallback}"
     raise TrainingError(notice) from error
 
 

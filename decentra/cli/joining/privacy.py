@@ -1,29 +1,28 @@
 """The privacy notices that `decentra show` and `decentra join` print.
 
-The notices tell a user what others can learn about their training examples (rows). A reducer is a
-machine that receives the peers' deltas and aggregates them into an update. See docs/privacy.md for
-details.
+The notices tell a user what others can learn about their training examples. A reducer is a machine
+that receives the peers' deltas and aggregates them into an update. See docs/privacy.md for details.
 """
 
 from __future__ import annotations
 
 LEAVES_YOUR_MACHINE = (
-    "weight changes (deltas), computed from your data; "
-    "losses; counts of rows, steps and inputs; the format of your rows; "
-    "your addresses and your name"
+    "weight changes (deltas), computed from your data; losses and other metrics; the number of "
+    "examples, steps and tokens that you train on; the format of your examples; your network "
+    "addresses and your name"
 )
 _ORGANISER = (
-    "controls the program that reads your rows (model, tokenizer, chat template, batch size), "
-    "and can make it reveal them verbatim"
+    "chooses the model, tokenizer, chat template and batch size, and can design them so that your "
+    "training examples can be reconstructed exactly from your weight changes"
 )
 _ORGANISER_OF_OWN_LOOPS = (
-    "chooses the weights that your loop trains and how often it sends a delta, "
-    "and can use both to recover rows"
+    "chooses the weights that your loop trains and how often it sends a delta, and can use both to "
+    "reconstruct your training examples"
 )
 JOIN_NOTICE = (
-    f"privacy: the organiser {_ORGANISER}. "
-    "Other peers can recover parts of them from what you send. "
-    "Join only with data that you would show to them; see 'decentra show INVITE' for details"
+    f"privacy: the organiser {_ORGANISER}. Other peers can partially reconstruct your examples. "
+    "Join only with data that you would show to the organiser and the other peers; "
+    "see 'decentra show INVITE' for details"
 )
 
 
@@ -39,12 +38,14 @@ def who_learns_what(*, has_custom_loops: bool) -> dict[str, str]:
     return {
         "the organiser": _ORGANISER_OF_OWN_LOOPS if has_custom_loops else _ORGANISER,
         "each reducer": (
-            "sees your deltas, which can reveal your training inputs and confirm a guessed row. "
-            "The reducers are the host and, in an async run, peers that the organiser trusts"
+            "sees your deltas, which can reveal your training inputs and whether a given example "
+            "is in your data (membership inference). Reducers aggregate the deltas; they are the "
+            "host and, in an async run, peers that the organiser trusts"
         ),
         "any peer": (
-            "sees every update and your losses and counts; if few peers train, an update reveals "
-            "as much as your delta"
+            "sees every aggregated update, your losses, and your numbers of examples, steps and "
+            "tokens. With few training peers, an update can reveal as much about your data as your "
+            "own delta does"
         ),
-        "any invite holder": "can download the model, which may reproduce your data",
+        "any invite holder": "can download the model, which may memorise and reproduce your data",
     }

@@ -76,7 +76,7 @@ def show(
         return
     if columns or sft or trust_tokenizer:
         raise ConfigError(
-            "--columns, --sft and --trust-tokenizer change how rows are shown; add --data FILE"
+            "--columns, --sft and --trust-tokenizer only affect the data preview; add --data FILE"
         )
 
     invite, manifest, clock_offset_s = _read_run(invite_source)

@@ -59,7 +59,7 @@ def evaluate(
     Example: decentra eval my-model --data test.csv --columns prompt=Question,answer=Answer
     """
     if base is not None and no_base:
-        raise ConfigError("expected either --base or --no-base, got both")
+        raise ConfigError("--base and --no-base are mutually exclusive")
     if base is not None:
         from decentra.runs.model_names import check_model_source
 

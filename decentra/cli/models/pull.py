@@ -106,8 +106,9 @@ def pull(
     print(describe_model(result))
     if result["personal"]:
         print(
-            f"Not included, because each peer keeps its own: {', '.join(result['personal'])}. "
-            "Load the downloaded weights with load_state_dict(..., strict=False)"
+            "Personal tensors stay on each peer and are not included: "
+            f"{', '.join(result['personal'])}. Load the downloaded weights with "
+            "load_state_dict(..., strict=False)"
         )
     if without:
         print(Removal(**result["without"]).describe())

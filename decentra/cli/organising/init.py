@@ -303,9 +303,11 @@ def parse_dataset(
     """Looks up the files of `--dataset`. Returns None if the option is not given."""
     if not names:
         if config or split:
-            raise ConfigError("--dataset-config and --dataset-split need --dataset")
+            raise ConfigError("--dataset-config and --dataset-split require --dataset")
         if columns:
-            raise ConfigError("--columns needs --dataset; for your own data, pass it to 'join'")
+            raise ConfigError(
+                "--columns requires --dataset; for your own data, pass --columns to 'join'"
+            )
         return None
     from decentra.runs.creating.dataset_listing import list_dataset
 

@@ -89,7 +89,7 @@ def invite(
     if role is not None and role not in ROLES:
         raise ConfigError(f"--role expects trainer, storage or observer, got {role!r}")
     if sum(choice is not None for choice in (names, replaced, close)) > 1:
-        raise ConfigError("give only one of: names, --replace, --close")
+        raise ConfigError("peer names, --replace and --close are mutually exclusive")
     if close is not None:
         print_answer(_close(run_dir, close, service), as_json=as_json)
         return

@@ -55,9 +55,9 @@ def rollback(
     if len(targets) != 1:
         raise ConfigError("rollback: specify either --to ROUND or --before PEER")
     if lr_factor is not None and not 0 < lr_factor <= 1:
-        raise ConfigError(f"--lr-factor: expected a number above 0 and up to 1, got {lr_factor:g}")
+        raise ConfigError(f"--lr-factor must be in (0, 1], got {lr_factor:g}")
     organiser = Organiser(RunDir(run_dir), service)
-    with activity.announce("asking the host for its earlier rounds"):
+    with activity.announce("fetching the list of checkpoints from the host"):
         plan = run_once(lambda: organiser.plan_rollback(targets[0], lr_factor))
     print_note(plan.description)
     if not (is_confirmed or activity.confirm("Roll back?")):

@@ -84,8 +84,8 @@ def encode_packet(fragment: Fragment, values_N: Tensor, codec_name: str) -> byte
             slot.name for slot, values in slot_views(values_N, fragment) if not is_finite(values)
         )
         raise TrainingError(
-            f"weights of {fragment.id} are not finite, first in {name}, so training diverged. "
-            "Try a lower learning rate"
+            f"training diverged (non-finite weights in {name}, fragment {fragment.id}); "
+            "try a lower learning rate"
         )
     bodies = []
     for section in _sections(fragment, codec_name):
@@ -199,7 +199,8 @@ def _check_length(section: _Section, length: int, fragment: Fragment) -> None:
         num_values = total_length(section.spans)
         raise RejectedPayload(
             "size",
-            f"{num_values} {section.codec.name} values of {fragment.id} do not fit {length} bytes",
+            f"invalid size for {num_values} {section.codec.name} values of {fragment.id}: "
+            f"{length} bytes",
         )
 
 

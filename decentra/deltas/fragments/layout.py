@@ -465,7 +465,7 @@ def _check_size(shapes: Sequence[tuple[str, tuple[int, ...]]], manifest: Manifes
             raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions")
     num_announced = manifest.model.size.trainable_dense + manifest.model.size.trainable_experts
     if sum(prod(shape) for _, shape in shapes) > num_announced:
-        raise ValueError(f"it has more than the {num_announced} values that the manifest declares")
+        raise ValueError(f"more than the {num_announced} values that the manifest declares")
 
 
 def _check_experts(
@@ -488,4 +488,4 @@ def _check_experts(
             raise ValueError(f"{name!r:.80} belongs to an expert that is not in the manifest")
         num_tensors += shape[0] if module == EXPERTS else 1
     if num_tensors > MAX_TENSORS:
-        raise ValueError(f"it has {num_tensors} tensors, but the maximum is {MAX_TENSORS}")
+        raise ValueError(f"expected at most {MAX_TENSORS} tensors, got {num_tensors}")

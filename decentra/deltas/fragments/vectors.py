@@ -87,7 +87,7 @@ def assert_fits(values_N: Tensor, fragment: Fragment) -> None:
     """Asserts that a tensor is an fp32 vector of the fragment's length."""
     actual = (values_N.dtype, *values_N.shape)
     expected = (torch.float32, fragment.num_elements)
-    assert actual == expected, f"fragment {fragment.id} is a vector of {expected}, got {actual}"
+    assert actual == expected, f"expected {expected} for fragment {fragment.id}, got {actual}"
 
 
 def is_finite(values_N: Tensor) -> bool:

@@ -1,4 +1,4 @@
-"""Robust aggregation for asynchronous runs: limits how far one peer can move the shared model.
+"""Robust aggregation for asynchronous runs: limits how far one peer can move the global model.
 
 Each round's update is a weighted average of the peers' deltas. Peers report their own token counts,
 which serve as the weights, so a faulty or malicious peer could dominate the average. Before each

@@ -3,11 +3,9 @@
 Terms:
 - fragment: a group of parameters that is synchronised as a unit.
 - part: one expert in a fragment of experts, and otherwise the entire fragment.
-- reducer: the peer that aggregates a fragment's deltas. Trainers are the peers that send them.
-- slice: one peer's local steps for one round of a synchronous (sync) run.
 
-Both the reducer and `decentra simulate` call `reduce_round`. This module is deterministic and
-performs no I/O.
+`reduce_round` is called by the reducer (the peer that aggregates a fragment's deltas) and by
+`decentra simulate`. This module is deterministic and performs no I/O.
 
 Shapes: N elements per fragment, n elements per part, S state vectors of the outer optimizer.
 """

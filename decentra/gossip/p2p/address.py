@@ -149,8 +149,8 @@ def claim_ports(texts: Sequence[str]) -> tuple[str, ...]:
 def _claim_port(address: Address) -> str:
     if not address.kind.startswith("ip"):
         raise ConfigError(
-            f"listen address {address}: give an IP address of this machine, "
-            f"for example /ip4/0.0.0.0/tcp/{address.port}"
+            f"listen address {address}: use an IP address of this machine, for example "
+            f"/ip4/0.0.0.0/tcp/{address.port}"
         )
     family = socket.AF_INET if address.kind == "ip4" else socket.AF_INET6
     with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -164,7 +164,7 @@ def _claim_port(address: Address) -> str:
                 raise ConfigError(f"cannot listen on {address}: {error.strerror}") from None
             raise PortTaken(
                 f"port {address.port} is in use by another process; stop it, or listen on "
-                f"/{address.kind}/{address.host}/tcp/0 to take any free port"
+                f"/{address.kind}/{address.host}/tcp/0 to use any free port"
             ) from None
         port = probe.getsockname()[1]
     return Address(address.kind, address.host, port).dial

@@ -2,8 +2,8 @@
 
 The `node` module restarts the daemon and runs the DHT on top of it. p2pd does not limit
 connections, so a connection flood degrades peer-to-peer traffic. Quotas only apply to the streams
-that p2pd passes to this process. An inbound stream is "unadmitted" (unauthenticated) and subject to
-strict limits until its handler calls `Daemon.exempt`.
+that p2pd passes to this process. An inbound stream is unauthenticated and subject to strict limits
+until its handler calls `Daemon.exempt`.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ export GOMAXPROCS=1 GOGC=400
 exec "$@"
 """
 
-_NO_ANSWER = "p2pd does not answer"
+_NO_ANSWER = "p2pd is not responding"
 _ADDRESS_ERRORS = (MultiaddrError, ValueError, LookupError)
 # Binary encodings of "/p2p" and "/p2p-circuit". p2pd rejects hivemind's encoding of a peer id.
 _P2P_CODE = b"\xa5\x03"
@@ -144,7 +144,7 @@ class Daemon:
         load_key(key_file)  # If the file were missing, p2pd would silently generate an RSA key.
         announced = [parse_multiaddr(text) for text in announce]
         if any(address.port == 0 for address in announced):
-            raise ConfigError(f"announced addresses need their port, got {', '.join(announce)}")
+            raise ConfigError(f"announced addresses must include a port, got {', '.join(announce)}")
 
         listen = claim_ports(listen)
         socket_folder = make_socket_folder("decentra-p2p-")
@@ -181,8 +181,8 @@ class Daemon:
         """Waits for the process to exit and returns a description of its exit status."""
         code = await hivemind_internals.process_of(self.p2p).wait()
         if code < 0:
-            return f"p2pd was ended by signal {-code}"
-        return f"p2pd ended with status {code}"
+            return f"p2pd was killed by signal {-code}"
+        return f"p2pd exited with status {code}"
 
     def memory_bytes(self) -> int:
         """Returns the RSS of the process in bytes, or 0 if it has exited."""
@@ -223,7 +223,7 @@ class Daemon:
             timeout=max(1, int(timeout_s)),
         )
         request = p2pd_pb2.Request(type=p2pd_pb2.Request.CONNECT, connect=connect)
-        failure = f"peer {peer} does not answer"
+        failure = f"peer {peer} is not responding"
         if addresses:
             failure += f" at {', '.join(addresses)}"
         await self._request(request, timeout_s, failure)
@@ -236,7 +236,7 @@ class Daemon:
             peer=peer_id_bytes(peer), addrs=[circuit], timeout=max(1, int(timeout_s))
         )
         request = p2pd_pb2.Request(type=p2pd_pb2.Request.CONNECT, connect=connect)
-        await self._request(request, timeout_s, "the peer does not answer")
+        await self._request(request, timeout_s, "the peer is not responding")
 
     async def disconnect(self, peer: PeerId) -> None:
         """Closes all connections and streams to `peer`."""
@@ -387,7 +387,7 @@ async def _p2pd_call(failure: str, timeout_s: float) -> AsyncIterator[None]:
         async with asyncio.timeout(timeout_s):
             yield
     except TimeoutError:
-        raise Unreachable(f"{failure} (no answer within {timeout_s:g} s)") from None
+        raise Unreachable(f"{failure} (no response within {timeout_s:g} s)") from None
     except (P2PDaemonError, OSError, EOFError, ValueError, DecodeError, RuntimeError) as error:
         reason = str(error)[:MAX_REASON_CHARS] or type(error).__name__
         raise Unreachable(f"{failure} ({reason})") from None

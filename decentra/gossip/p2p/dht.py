@@ -137,7 +137,7 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
         if len(request.keys) > MAX_RECORDS_PER_ADDRESS:
             raise Refused(f"expected at most {MAX_RECORDS_PER_ADDRESS} keys in one request")
         if self.address_of is None or self._num_unfinished_stores >= MAX_UNFINISHED_STORES:
-            raise Refused("this node is busy; store the record again later")
+            raise Refused("this node is busy; try again later")
         self._num_unfinished_stores += 1
         try:
             address = await self.address_of(PeerId(context.remote_id.to_base58()))
@@ -245,7 +245,7 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
             or self._answered_bytes.total() >= MAX_ANSWER_BYTES
         )
         if is_spent:
-            raise Refused(f"this node is busy; ask again in {ANSWER_WINDOW_S:.0f} s")
+            raise Refused(f"this node is busy; try again in {ANSWER_WINDOW_S:.0f} s")
         self._answered_bytes[peer] += num_bytes
 
 

@@ -148,7 +148,7 @@ class Dialer:
     ) -> None:
         candidates = [parse_multiaddr(text) for text in dialable(peer, addresses)]
         if not await _any_is_open(candidates):
-            raise Unreachable("it accepts no connections")
+            raise Unreachable("the peer does not accept connections")
         try:
             await self._daemon.connect(peer, addresses, timeout_s)
         except Unreachable as error:

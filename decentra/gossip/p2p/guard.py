@@ -40,13 +40,13 @@ def install_guard() -> None:
     """Patches hivemind in this process to enforce the limits on DHT values.
 
     After patching, hivemind's unpacker raises `RejectedPayload` for extensions nested deeper than
-    `MAX_EXT_DEPTH`, and a full DHT key rejects new subkeys. This function is idempotent and must
-    be called before starting a DHT node.
+    `MAX_EXT_DEPTH`, and a DHT key that has reached `MAX_SUBKEYS` or `MAX_STORED_BYTES` rejects new
+    subkeys. This function is idempotent and must be called before starting a DHT node.
     """
     _guard_unpacker()
     _guard_storage()
-    # hivemind rejects DNS names with underscores, although resolvers accept them. The `address`
-    # module validates all inbound and outbound names instead.
+    # hivemind rejects DNS names with underscores, although resolvers accept them. Replace its DNS
+    # codec with plain ASCII. This is safe because the `address` module validates all names.
     domain.to_bytes = lambda _kind, name: name.encode("ascii")
     domain.to_string = lambda _kind, name: name.decode("ascii")
     # Send hivemind's log messages to the root logger instead of printing them to the terminal.
@@ -61,7 +61,8 @@ def _guard_unpacker() -> None:
         if depth >= MAX_EXT_DEPTH:
             raise RejectedPayload(
                 "malformed",
-                f"a DHT value nests extensions deeper than {MAX_EXT_DEPTH}; it is ignored",
+                f"ignoring a DHT value whose extensions are nested deeper than {MAX_EXT_DEPTH} "
+                "levels",
             )
         _unpacking.depth = depth + 1
         try:

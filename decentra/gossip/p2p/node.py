@@ -382,7 +382,7 @@ class GossipNode:
                         return "p2p-renewed", "a peer's port is open, but p2pd is backing off"
                 except Unreachable:
                     num_missed_pings += 1
-            return "p2p-died", f"p2pd did not answer {num_missed_pings} times"
+            return "p2p-died", f"p2pd missed {num_missed_pings} pings"
         finally:
             exited.cancel()
 
@@ -429,7 +429,7 @@ class GossipNode:
     def _report_detached(self, pause_s: float) -> None:
         addresses = ", ".join(self._address_book.bootstrap_addresses())
         if addresses:
-            reason = f"bootstrap {addresses} does not answer, trying again in {pause_s:.0f} s"
+            reason = f"bootstrap {addresses} is not responding; trying again in {pause_s:.0f} s"
             self._events.emit("bootstrap-waiting", reason=reason)
 
     async def _attach(self) -> None:
@@ -465,7 +465,7 @@ class GossipNode:
             if not has_answered:
                 self._address_book.forget(peer)
         if not was_attached:
-            reason = f"{num_answers} of {len(targets)} known peers answer"
+            reason = f"{num_answers} of {len(targets)} known peers responded"
             self._events.emit("bootstrap-attached", reason=reason, num_peers=num_answers)
         return num_answers
 
@@ -495,8 +495,8 @@ class GossipNode:
         skew_s = max(sent_at_s - remote_time_s, remote_time_s - time.time(), 0.0)
         if skew_s > MAX_CLOCK_SKEW_S:
             reason = (
-                f"the clocks of this machine and {peer} differ by {skew_s:.0f} s, "
-                f"and at most {MAX_CLOCK_SKEW_S:.0f} s are tolerated; set the clock"
+                f"the clocks of this machine and {peer} differ by {skew_s:.0f} s (the limit is "
+                f"{MAX_CLOCK_SKEW_S:.0f} s); synchronise the clocks"
             )
             self._events.emit("clock-skew", peer=peer, skew_s=skew_s, reason=reason)
 

@@ -43,10 +43,10 @@ _STATUS_FIELD = 5
 
 _OK = 100
 _REFUSALS = {
-    200: "it has no free reservation",
-    201: "it is at its limit",
-    203: "the peer does not answer it",
-    204: "the peer is not connected to it",
+    200: "the relay has no free reservation",
+    201: "the relay is at its resource limit",
+    203: "the peer is not responding to the relay",
+    204: "the peer is not connected to the relay",
 }
 
 
@@ -128,16 +128,16 @@ async def _ask(daemon: Daemon, relay: PeerId, request: bytes, timeout_s: float) 
             stream.writer.write(_with_length(request))
             num_bytes = await read_unsigned_varint(stream.reader)
             if num_bytes > MAX_REPLY_BYTES:
-                raise ValueError(f"a reply of {num_bytes} bytes")
+                raise ValueError(f"reply too large: {num_bytes} bytes")
             reply = _fields_of(await stream.reader.readexactly(num_bytes))
     except (OSError, EOFError, ValueError, DecodeError) as error:
-        raise Unreachable(f"it gave no valid answer: {type(error).__name__}") from None
+        raise Unreachable(f"invalid response from the relay: {type(error).__name__}") from None
     finally:
         stream.abort()
 
     status = reply.get(_STATUS_FIELD)
     if status != _OK:
-        raise Unreachable(_REFUSALS.get(status or 0, "it refuses"))
+        raise Unreachable(_REFUSALS.get(status or 0, "the relay refused the request"))
     return reply
 
 

@@ -79,7 +79,7 @@ def check_answers_file(path: Path) -> None:
     if path.exists() or path.is_symlink():
         raise ConfigError(f"--answers {path}: the file exists; choose a new file name")
     if not path.absolute().parent.is_dir():
-        raise ConfigError(f"--answers {path}: there is no folder {path.parent}")
+        raise ConfigError(f"--answers {path}: the folder {path.parent} does not exist")
 
 
 def write_answers(path: Path, records: Iterable[Mapping[str, object]]) -> None:

@@ -90,7 +90,7 @@ def open_eval_rows(
 def check_has_rows(num_rows: int, report: RowReport) -> None:
     """Raises DataError if there is nothing to evaluate."""
     if num_rows == 0:
-        raise DataError(f"no row can be evaluated; {report}")
+        raise DataError(f"no usable rows to evaluate; {report}")
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Creates and reads the embeddings of an adapter's example prompts (called questions).
+"""Creates and reads the embeddings of an adapter's example prompts.
 
 The embeddings are stored in a file next to the adapter. The router compares a new prompt with them
 to select an adapter from a library (a folder of adapters with a common base model).
@@ -7,7 +7,7 @@ The file also contains the embedding of a fixed probe sentence, which verifies t
 created with the library's sentence encoder. The file is untrusted, so the encoder name in its
 metadata is used only in error messages and never to load a model.
 
-Shapes: N questions, D embedding dimension.
+Shapes: N prompts, D embedding dimension.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ PROBE = "Which encoder has read this sentence?"
 MAX_PROBE_DISTANCE = 0.01
 
 
-@activity.step("embedding the questions")
+@activity.step("embedding the example prompts")
 def embed_questions(
     encoder: SentenceEncoder, data: Sequence[str | Path], columns: ColumnMap | None = None
 ) -> bytes:
-    """Embeds the questions in a dataset and returns the contents of the embeddings file.
+    """Embeds the prompts in a dataset and returns the contents of the embeddings file.
 
-    Each prompt, user message and line of plain text is treated as a question.
+    User messages and lines of plain text also count as prompts.
 
     Args:
         encoder: The library's sentence encoder.
@@ -49,16 +49,16 @@ def embed_questions(
         columns: The column mapping for tabular data.
 
     Raises:
-        DataError: If the data cannot be read or contains no questions.
+        DataError: If the data cannot be read or contains no prompts.
     """
     report = RowReport()
     questions = _sample_distinct(_read_questions(data, columns, report))
     if report.unread or report.left_out:
         activity.print_line(str(report))
     if not questions:
-        raise DataError(f"{data[0]} has no questions to use for routing; {report}")
+        raise DataError(f"{data[0]} has no prompts to use for routing; {report}")
     if len(questions) == MAX_EXAMPLES:
-        activity.print_line(f"{data[0]}: routing uses a sample of {MAX_EXAMPLES:,} questions")
+        activity.print_line(f"{data[0]}: routing uses a sample of {MAX_EXAMPLES:,} prompts")
     tensors = {"questions": encoder.embed(questions).half(), "probe": encoder.embed([PROBE])}
     path = Path(encoder.name)
     name = path.name if path.is_absolute() else encoder.name
@@ -66,7 +66,7 @@ def embed_questions(
 
 
 def read_embeddings(folder: Path, encoder: SentenceEncoder) -> Tensor:
-    """Loads the question embeddings from an adapter folder, L2-normalized, fp32 [N, D].
+    """Loads the prompt embeddings from an adapter folder, L2-normalized, fp32 [N, D].
 
     Raises:
         ConfigError: If the file is missing or was created with a different encoder.
@@ -75,8 +75,8 @@ def read_embeddings(folder: Path, encoder: SentenceEncoder) -> Tensor:
     path = folder / EMBEDDINGS_FILE
     if not path.is_file():
         raise ConfigError(
-            f"{folder} has no question embeddings. Pass the questions with --data, "
-            "or have its owner run 'decentra library embed'"
+            f"{folder} has no prompt embeddings. Pass example prompts with --data, "
+            "or ask the adapter's author to run 'decentra library embed'"
         )
     try:
         with safetensors.safe_open(path, framework="pt") as file:
@@ -91,7 +91,7 @@ def read_embeddings(folder: Path, encoder: SentenceEncoder) -> Tensor:
     if not (is_comparable and torch.dist(probe_1D, expected_1D) < MAX_PROBE_DISTANCE):
         raise ConfigError(
             f"{path}: expected embeddings from the encoder {encoder.name}, got embeddings from "
-            f"{name!r:.200}. The owners and the library need the same --encoder"
+            f"{name!r:.200}. Recreate the embeddings with the library's --encoder"
         )
     has_rows = questions_ND.shape[1:] == probe_1D.shape[1:] and questions_ND.dtype == torch.half
     if not (has_rows and 0 < len(questions_ND) <= MAX_EXAMPLES and questions_ND.isfinite().all()):
@@ -109,9 +109,9 @@ def _read_questions(
 
 
 def _sample_distinct(questions: Iterable[str]) -> list[str]:
-    """Returns up to `MAX_EXAMPLES` distinct questions.
+    """Returns up to `MAX_EXAMPLES` distinct prompts.
 
-    The questions with the lowest hashes are selected, so the sample does not depend on input order
+    The prompts with the lowest hashes are selected, so the sample does not depend on input order
     or duplicates.
     """
     by_key: dict[int, str] = {}

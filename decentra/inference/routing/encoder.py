@@ -101,7 +101,9 @@ class SentenceEncoder:
 def _read_pooling(folder: Path, name: str) -> str:
     """Returns the pooling mode, "cls" or "mean". Defaults to "mean", like sentence-transformers."""
     if (folder / PROJECTION_FILE).is_file():
-        raise ConfigError(f"the encoder {name} has a layer after its pooling; use another encoder")
+        raise ConfigError(
+            f"the encoder {name} has an unsupported projection layer; use another one"
+        )
     if not (folder / POOLING_FILE).is_file():
         return "mean"
     modes = []

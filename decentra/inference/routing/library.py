@@ -42,7 +42,7 @@ class Library:
         """Returns an adapter's folder. Raises ConfigError if the adapter does not exist."""
         if name not in self.names():
             listed = ", ".join(self.names()) or "none"
-            raise ConfigError(f"{self.folder} has no adapter {name!r:.80}; it has {listed}")
+            raise ConfigError(f"{self.folder} has no adapter {name!r:.80}; available: {listed}")
         return self.folder / ADAPTERS_FOLDER / name
 
     def parse_choice(self, name: str) -> str | None:

@@ -1,16 +1,16 @@
 """Routes a prompt's embedding to an adapter by a weighted k-nearest-neighbour vote.
 
-The index holds example prompts, called questions. Each is labelled with its *owner*, which is an
-adapter or the base model. The vote weights are the coefficients that best reconstruct the query
-from its neighbours (locality-constrained linear coding, Wang et al., CVPR 2010). As a result,
-features common to all neighbours, such as a prompt template, are ignored, and an exact match
-receives the entire vote.
+The index holds example prompts. Each is labelled with a class (`Owner`), which is an adapter or the
+base model. The vote weights are the coefficients that best reconstruct the query from its
+neighbours (locality-constrained linear coding, Wang et al., CVPR 2010). As a result, features
+common to all neighbours, such as a prompt template, are ignored, and an exact match receives the
+entire vote.
 
-The base model's examples are general questions. The base model is also the fallback when a query is
-too far from the winning adapter's examples. The benchmarks for the constants are in
+The base model's examples are general-knowledge prompts. The base model is also the fallback when a
+query is too far from the winning adapter's examples. The benchmarks for the constants are in
 tests/bench/LOG.md, section "models from parts".
 
-Shapes: N examples, G general examples, S sampled examples, K neighbours, O owners, D embedding
+Shapes: N examples, G general examples, S sampled examples, K neighbours, O classes, D embedding
 dimension. All embeddings are L2-normalized.
 """
 
@@ -30,25 +30,28 @@ NUM_NEIGHBOURS = 16
 LOCALITY = 0.1  # the penalty on a neighbour's weight, per unit of its squared distance
 MIN_PENALTY = 1e-4  # well above the squared rounding error of an fp16 embedding
 MIN_LEAD = 0.02  # a smaller vote margin is treated as a tie
-NUM_SAMPLED = 200  # maximum examples per owner for thresholds and the confusion matrix
+NUM_SAMPLED = 200  # maximum examples per class for thresholds and the confusion matrix
 
 Owner = str | None  # None is the base model
 
 
 @dataclass(frozen=True)
 class Match:
-    """The selected owner, and whether the vote was tied. Ties are typical of greetings."""
+    """The selected adapter (None for the base model), and whether the vote was tied.
+
+    Ties are typical of greetings.
+    """
 
     owner: Owner
     is_tie: bool = False
 
 
 class ExampleIndex:
-    """A nearest-neighbour index over the example questions of all owners.
+    """A nearest-neighbour index over the example prompts of all adapters and the base model.
 
     Args:
-        general_GD: The embeddings of general questions, which belong to the base model.
-        examples: The question embeddings of each adapter, [N, D], keyed by adapter name.
+        general_GD: The embeddings of general-knowledge prompts, which belong to the base model.
+        examples: The prompt embeddings of each adapter, [N, D], keyed by adapter name.
     """
 
     def __init__(self, general_GD: Tensor, examples: Mapping[str, Tensor]) -> None:
@@ -60,11 +63,11 @@ class ExampleIndex:
         self._labels_N = torch.repeat_interleave(torch.tensor(list(map(len, groups))))
 
     def match(self, question_D: Tensor) -> Match:
-        """Returns the best-matching owner for a question embedding."""
+        """Returns the best-matching adapter, or the base model, for a prompt embedding."""
         return self._match(question_D, self._examples_ND @ question_D)
 
     def confusion(self) -> dict[Owner, dict[Owner, float]]:
-        """Returns the leave-one-out confusion matrix as {true owner: {predicted: fraction}}."""
+        """Returns the leave-one-out confusion matrix as {true class: {predicted: fraction}}."""
         fractions = {}
         for label, owner in enumerate(self._owners):
             own_N = (self._labels_N == label).nonzero()[:, 0]
@@ -88,12 +91,12 @@ class ExampleIndex:
 
 
 def compute_threshold(general_GD: Tensor, examples_ND: Tensor) -> float:
-    """Returns the minimum nearest-neighbour similarity for routing a question to an adapter.
+    """Returns the minimum nearest-neighbour similarity for routing a prompt to an adapter.
 
     The median similarity to the adapter's nearest example is computed twice: for the adapter's own
-    examples (leave-one-out), and for the general questions. The threshold is the midpoint of the
+    examples (leave-one-out), and for the general prompts. The threshold is the midpoint of the
     two medians. It therefore adapts to the encoder's scale and does not depend on other adapters.
-    It is also low enough to accept paraphrases of templated questions.
+    It is also low enough to accept paraphrases of templated prompts.
     """
     sample_S = evenly_spaced_indices(len(examples_ND), NUM_SAMPLED)
     own = _similarities_to_others(examples_ND, sample_S).amax(dim=1).median()
@@ -107,7 +110,7 @@ def _similarities_to_others(examples_ND: Tensor, sample_S: Tensor) -> Tensor:
 
 
 def _reconstruct(question_D: Tensor, neighbours_KD: Tensor) -> Tensor:
-    """Returns the weights, [K], that best reconstruct the question from its neighbours.
+    """Returns the weights, [K], that best reconstruct the query from its neighbours.
 
     The weights sum to 1.
     """

@@ -1,8 +1,8 @@
 """Defines `decentra.Router`, which selects an adapter based on the messages in a chat.
 
 An adapter library is a folder of adapters with a common base model. Each adapter is stored with
-embeddings of its example prompts (called questions). The router embeds the user's message and
-selects an adapter by a nearest-neighbour vote, or falls back to the base model.
+embeddings of its example prompts. The router embeds the user's message and selects an adapter by a
+nearest-neighbour vote, or falls back to the base model.
 """
 
 from __future__ import annotations
@@ -76,9 +76,9 @@ class Router:
         """Estimates the routing confusion matrix by leave-one-out evaluation on the examples.
 
         Returns:
-            A nested dict in which `result[a][b]` is the fraction of adapter `a`'s questions that
+            A nested dict in which `result[a][b]` is the fraction of adapter `a`'s prompts that
             are routed to adapter `b`. The key "base" represents the base model, whose examples
-            are general questions.
+            are general-knowledge prompts.
         """
         return {
             owner or BASE_NAME: {name or BASE_NAME: part for name, part in fractions.items()}

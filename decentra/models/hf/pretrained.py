@@ -297,7 +297,7 @@ def _check_build_limits(allowed: bytes) -> None:
     values = json.loads(allowed)
     num_layers = values.get("num_hidden_layers")
     if isinstance(num_layers, int) and num_layers > MAX_LAYERS:
-        raise IntegrityError(f"expected a model of {MAX_LAYERS} layers at most, got {num_layers}")
+        raise IntegrityError(f"expected at most {MAX_LAYERS} layers, got {num_layers}")
     if _names_backbone(values):
         raise IntegrityError(
             f"this {CONFIG_FILE} specifies another model as its backbone, "

@@ -1,9 +1,9 @@
 """Quantizes frozen expert weights in the sidecar, so that the trainer only has to copy them.
 
-On a CPU, quantizing is much slower than copying and would delay training.
+The sidecar is the networking process that runs next to the trainer. On a CPU, quantizing is much
+slower than copying and would delay training.
 
 Terms:
-- sidecar: The networking process that runs next to the trainer.
 - frozen expert: An MoE expert that this peer does not train. The trainer stores it quantized.
 - fragment: A group of parameters that is synchronised as a unit. The two processes exchange it as a
   flat fp32 vector in shared memory.

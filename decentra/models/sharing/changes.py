@@ -1,8 +1,8 @@
 """Detects tensor changes by comparing samples of their values, which is cheap for any model size.
 
-`decentra.Swarm` uses this module to notice when a training loop modifies tensors, such as frozen
-weights, that it does not expect to change. Samples can also be compared across peers. For sharded
-tensors, each rank samples only its local shard and does not communicate.
+`decentra.Swarm` uses this module to detect unexpected writes by a training loop, for example to
+frozen weights. Samples can also be compared across peers. For sharded tensors, each rank samples
+only its local shard and does not communicate.
 
 Shapes: K sampled values.
 """
@@ -69,9 +69,10 @@ class ChangeWatch:
 
 
 def some_of_each_row(tensor: Tensor) -> int:
-    """Returns a sample size that covers every row, to detect e.g. a changed token embedding.
+    """Returns a sample size that includes at least one value from each row of the tensor.
 
-    The sample size is capped at `MAX_SAMPLED_VALUES`.
+    This detects a change to a single row, such as one token's embedding. The sample size is capped
+    at `MAX_SAMPLED_VALUES`, so some rows of a very large tensor are not sampled.
     """
     num_rows = max(1, len(tensor)) if tensor.ndim > 1 else 1
     return min(MAX_SAMPLED_VALUES, num_rows * math.ceil(MIN_SAMPLED_VALUES / num_rows))

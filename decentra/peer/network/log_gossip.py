@@ -5,8 +5,8 @@ from the host. Gossip lets a peer catch up while the host is offline, find the h
 failover, and detect a host that signs two conflicting logs.
 
 If a request shows that the caller has a newer log, the receiver polls the caller in return, so
-entries spread in both directions. Each poll (a "visit") has its own task and timeout, so a slow
-neighbour does not delay the others.
+entries spread in both directions. Each poll has its own task and timeout, so a slow neighbour does
+not delay the others.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from decentra.protocol.auth.signed_log import Continuation
 from decentra.protocol.requests import GetLog
 from decentra.storage.contacts import Contact, read_contacts, write_contacts
 
-MAX_VISITS = 12
+MAX_VISITS = 12  # The maximum number of concurrent polls.
 # Leads are peers that claim to have a newer log. An attacker can create any number of them and
-# stall their visits, so this lower limit reserves capacity for the regular neighbours.
+# stall their polls, so this lower limit reserves capacity for the regular neighbours.
 MAX_VISITS_WITH_LEADS = 8
 
 Follow = Callable[[Continuation], None]
@@ -39,12 +39,12 @@ class LogGossip:
     """The background task that polls neighbours for new log entries.
 
     Args:
-        view: Provides this peer's log.
+        view: This peer's view of the run, including its copy of the log.
         addresses: This peer's addresses. They are saved to disk, so that `decentra pull` on the
             same machine can find this peer.
         neighbours: Selects the peers to poll.
         exchange: Sends the requests.
-        ports: Provides the disk, the worker thread and the event sink.
+        ports: This peer's I/O interfaces: the disk, the worker thread and the event sink.
     """
 
     def __init__(

@@ -28,7 +28,7 @@ class Neighbours:
     """Tracks the known peers, and selects the neighbours to poll among them.
 
     Args:
-        view: Provides the peers reported by the service.
+        view: This peer's view of the run, including the peers reported by the service.
         revoked: The ids of revoked peers, kept up to date by the caller.
         rng: The random number generator for selecting neighbours.
 

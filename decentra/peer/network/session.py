@@ -181,7 +181,7 @@ class ServiceSession:
                         self.view.update(message)
                     self.changed.set()
         except TimeoutError:
-            raise Unreachable("a later term has begun") from None
+            raise Unreachable("a newer term has started") from None
         finally:
             self._stream_deadline = None
             self._outbox = None

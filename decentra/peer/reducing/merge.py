@@ -5,7 +5,6 @@ Terms:
     reducer: The peer that aggregates a fragment's deltas into an update.
     packet: A serialised, compressed delta or update.
     residual: The compression error of an update, which is added to the next update.
-    blob: A content-addressed file. Updates, residuals and optimizer states are stored as blobs.
 """
 
 from __future__ import annotations
@@ -187,6 +186,6 @@ def _decode(
     ):
         raise RejectedPayload(
             "malformed",
-            f"expected the tokens of {num_parts} parts of {fragment.id}, got {tokens[:4]}",
+            f"expected token counts for {num_parts} parts of {fragment.id}, got {tokens[:4]}",
         )
     return WeightedDelta(delta, tokens, packet=received.packet)

@@ -140,7 +140,7 @@ class Reducer:
             self._has_named_twins = True
             names = " and ".join(self._view.peer(peer).name or short(peer) for peer in twins)
             reason = (
-                f"{names} have sent identical deltas, so one of them adds nothing. If they have "
+                f"{names} have sent identical deltas, so one of them is redundant. If they have "
                 "the same data and seed, call torch.manual_seed(swarm.seed) inside the Swarm block"
             )
             self._ports.events.emit("identical-deltas", reason=reason)

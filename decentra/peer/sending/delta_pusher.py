@@ -4,9 +4,9 @@ The model is split into groups of parameters, called fragments. Each fragment's 
 reducer, the peer that aggregates them into an update. A reducer can crash after acknowledging a
 delta, so the sender keeps the delta until it has applied the resulting update.
 
-The sender retransmits a delta if the acknowledgement (a "receipt") times out, or if the reducer or
-the host restarts or is replaced. Retransmissions have the same sequence number and the same bytes
-(the "packet"), so duplicates are detected and each delta is merged exactly once.
+The sender retransmits a delta if the acknowledgement times out, or if the reducer or the host
+restarts or is replaced. Retransmissions have the same sequence number and the same bytes (the
+"packet"), so duplicates are detected and each delta is merged exactly once.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class DeltaPusher:
     """Sends pending deltas to their reducers, with at most one request per reducer at a time.
 
     Attributes:
-        changed: A signal that is set when a request finishes or a receipt expires.
+        changed: A signal that is set when a request finishes or an acknowledgement times out.
         trained_fraction: The completed fraction of the round's local steps, sent with each delta.
     """
 

@@ -93,15 +93,15 @@ class Departure:
         if not self.sender.has_sent_all:
             return "the host is offline, so this peer's steps since its last round were not merged"
         if not self.trainer.waits_for_others:
-            return "it has finished its steps"
+            return "this peer has finished training"
         if self.session.is_host_silent:
-            return "it has finished its steps, and the host is offline"
-        return "all peers have done their steps"
+            return "this peer has finished training, and the host is offline"
+        return "all peers have finished training"
 
     def _announce(self, awaited: str) -> None:
         reason = (
-            f"done; waits for {awaited}, so that all end with the same model; Ctrl-C stops "
-            "waiting, and the organiser can end the run with 'decentra stop'"
+            f"finished training; waiting for {awaited} so that all peers end with the same model. "
+            "Press Ctrl-C to stop waiting; the organiser can end the run with 'decentra stop'"
         )
         self.events.emit("still-serving", reason=reason)
 

@@ -33,8 +33,9 @@ class FiniteGuard:
     """Decides when a trainer with non-finite values pauses, retries or fails.
 
     Args:
-        session: Provides the run's state, and sends a heartbeat after each change.
-        trainer_sync: Provides access to the trainer.
+        session: The connection to the coordinator on the host. Used to read the run's state and to
+            send a heartbeat after each change.
+        trainer_sync: The link to the trainer.
         events: Receives the messages for the user.
 
     Attributes:

@@ -29,9 +29,9 @@ class Sender(ABC):
         process: A unique id for this sidecar process. It is part of each delta's id.
         session: The connection to the coordinator on the host.
         replica: This peer's copy of the global weights.
-        trainer_sync: Provides access to the trainer and its unmerged deltas.
+        trainer_sync: The link to the trainer, which also tracks its unmerged deltas.
         pusher: Uploads the deltas.
-        ports: Provides the worker thread and the event sink.
+        ports: This peer's I/O interfaces, including the worker thread and the event sink.
         wakeup: A signal that is set when `step` may have work.
         guard: Pauses the trainer while its steps are not finite.
     """

@@ -62,10 +62,10 @@ class Replica:
     """This peer's copy of the run's weights.
 
     Args:
-        session: Provides the log.
+        session: The connection to the coordinator on the host, which streams the log.
         weights: The table that stores the weights.
         links: Downloads updates and weights.
-        ports: Provides the disk, the worker thread and the event sink.
+        ports: This peer's I/O interfaces: the disk, the worker thread and the event sink.
         trainer_sync: Passes weight changes to the trainer. None at a storage peer.
 
     Attributes:
@@ -203,7 +203,7 @@ class Replica:
             )
         if self._state.manifest.is_sync or self._state.is_stopping:
             return FragmentProgress(
-                f"getting the updates of round {num_rounds}", num_all - num_pending, num_all
+                f"downloading the updates of round {num_rounds}", num_all - num_pending, num_all
             )
         return None  # in an asynchronous run, pending updates do not block training
 
@@ -371,7 +371,7 @@ class Replica:
         try:
             await self.weights.verify(fragment)
         except IntegrityError as error:
-            self._ports.events.emit("damaged-weights", reason=f"{error}; they are fetched again")
+            self._ports.events.emit("damaged-weights", reason=f"{error}; fetching them again")
             self.backlog.skip_to_newest(fragment)
 
     async def _apply(self, ready: Sequence[ReadyChange]) -> None:
@@ -383,8 +383,8 @@ class Replica:
             await uncancellable(self._apply_batch(ready))
             return
         by_fragment = {item.change.fragment: item for item in ready}
-        # To avoid a deadlock, begin the exchange with the trainer before acquiring the lock. The
-        # delta sender uses the same order.
+        # To avoid a deadlock, enter `exchanging` before acquiring the lock. The delta sender uses
+        # the same order.
         async with self._trainer_sync.trainer.exchanging(by_fragment):
             async for fragments in self._trainer_sync.batches(by_fragment):
                 batch = [by_fragment[fragment] for fragment in fragments]
@@ -455,7 +455,7 @@ class Replica:
             if is_cancelled():
                 return
             self._work = FragmentProgress(
-                "loading the weights on this disk", num_done, len(state.files)
+                "loading the weights from disk", num_done, len(state.files)
             )
             if files.fragment in self._state.fragment_states:
                 pending = [change for change in state.pending if change.fragment == files.fragment]

@@ -29,7 +29,7 @@ class Rescue:
     Attributes:
         state: The run's state according to this peer's current log.
         weights: This peer's copy of the global weights.
-        ports: Provides the disk, the worker thread and the event sink.
+        ports: This peer's I/O interfaces: the disk, the worker thread and the event sink.
         copies: The copies on disk.
     """
 

@@ -96,8 +96,9 @@ class Residency:
         if mapped_bytes > 2 * self._announced_bytes:
             notice = (
                 f"memory is low, so {format_gib(mapped_bytes)} of other peers' experts stay on "
-                f"disk. Every round rewrites them: {describe_writes(self._manifest, mapped_bytes)}"
-                ", which wears an SSD. Close other programs, or use a machine with more memory"
+                "disk. Every round rewrites them: "
+                f"{describe_writes(self._manifest, mapped_bytes)}, which wears out an SSD. Close "
+                "other programs, or use a machine with more memory"
             )
         elif self._announced_bytes and not mapped_bytes:
             notice = "other peers' experts fit into memory now, so rounds no longer rewrite them"

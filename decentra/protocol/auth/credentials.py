@@ -227,7 +227,7 @@ def verify_bytes(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.Signe
     # Check the length first: base58-encoding an oversized key below would take quadratic time.
     if len(statement.signer) > KEY_BYTES:
         raise Refused(
-            f"{kind}: expected a signer's key of {KEY_BYTES} bytes, got {len(statement.signer)}"
+            f"{kind}: expected a {KEY_BYTES}-byte signer key, got {len(statement.signer)}"
         )
     if statement.purpose != purpose_of(kind, run):
         raise Refused(
@@ -240,10 +240,10 @@ def verify_bytes(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.Signe
     if expected is not None and expected != actual:
         # A full peer ID contains the public key. Truncate it, so that this error does not leak the
         # run's public key to unauthenticated callers.
-        raise Refused(f"expected a {kind} signed by {short(expected)}, it is signed by {actual}")
+        raise Refused(f"expected a {kind} signed by {short(expected)}, got one signed by {actual}")
     content = _signed_content(statement.not_after_s, statement.body)
     if not is_signed(statement.signer, statement.purpose, content, statement.signature):
-        raise Refused(f"the signature of this {kind} is not {actual}'s")
+        raise Refused(f"this {kind} does not have a valid signature from {actual}")
     return statement
 
 
@@ -283,8 +283,8 @@ def verify_statement(
     statement = verify_bytes(signed, kind, run, signer)
     if now_s is not None and not now_s <= statement.not_after_s <= now_s + limits.MAX_FRESH_S:
         raise Expired(
-            f"a {kind} has to expire within {limits.MAX_FRESH_S:.0f} s, "
-            "this one expired or lasts longer; check the clocks"
+            f"this {kind} has expired, or is valid for more than {limits.MAX_FRESH_S:.0f} s; check "
+            "the clocks"
         )
     # Unknown fields are tolerated only in short-lived requests.
     extra: serialization.Extra = "forbid" if now_s is None else "ignore"
@@ -313,7 +313,9 @@ def _parse_token(body: bytes) -> Token:
         values = dict(zip(names, msgpack.unpackb(body), strict=True))
         return serialization.from_bytes(Token, json.dumps(values).encode())
     except (ValueError, TypeError, RejectedPayload):
-        raise Refused("this invite is from another version of decentra; ask for another") from None
+        raise Refused(
+            "this invite is from another version of decentra; ask for a new one"
+        ) from None
 
 
 def pack_credentials(certificate: bytes, admission: bytes) -> bytes:
@@ -380,7 +382,9 @@ class TrustChain:
         if admission.rights.invite in self.revoked:
             raise Revoked("the organiser revoked the invite that this peer joined with")
         if peer not in (None, admission.peer):
-            raise Refused(f"these credentials belong to {admission.peer}, but {peer} showed them")
+            raise Refused(
+                f"these credentials belong to {admission.peer}, but {peer} presented them"
+            )
         return admission
 
     def check_caller(self, credentials: bytes, caller: PeerId) -> Party:
@@ -394,7 +398,7 @@ class TrustChain:
         loan = verify_bytes(credentials.removeprefix(LOAN_PREFIX), LOAN_KIND, self.run_id, None)
         borrower, _, lent = loan.body.partition(b" ")
         if borrower != caller.encode():
-            raise Refused(f"these credentials were not lent to {caller}")
+            raise Refused(f"these credentials were not delegated to {caller}")
         if caller in self.revoked:
             raise Revoked(f"the organiser revoked {caller}")
         lender = self.check_credentials(lent, peer_id_of(loan.signer))
@@ -419,7 +423,7 @@ class TrustChain:
 
     def _verify_admission(self, credentials: bytes, signer: bytes | None = None) -> Admission:
         if not credentials:
-            raise Refused("no credentials were shown; join the run first")
+            raise Refused("missing credentials; join the run first")
         try:
             parts = parse(pb.Credentials, credentials, max_bytes=MAX_CREDENTIALS_BYTES)
         except RejectedPayload as error:
@@ -439,9 +443,7 @@ class TrustChain:
             )
         token = _parse_token(body)
         if 0 < token.expires_at_s < now_s:
-            raise Expired(
-                "the token of this invite has expired; ask the organiser for a new invite"
-            )
+            raise Expired("this invite has expired; ask the organiser for a new invite")
         if token.id in self.revoked:
             raise Revoked("the organiser revoked this invite; ask for a new one")
         return token

@@ -117,7 +117,7 @@ def save_key(path: Path, pair: Keypair) -> None:
             file.flush()
             os.fsync(file.fileno())
     except FileExistsError:
-        raise ConfigError(f"key file {path} exists already; a key is never overwritten") from None
+        raise ConfigError(f"key file {path} already exists; refusing to overwrite it") from None
 
 
 def _open_private(path: str, flags: int) -> int:

@@ -163,7 +163,7 @@ class SignedLog:
             if position == self.position and position.digest != self.position.digest:
                 raise LogForked(
                     f"the host has signed two different entries {position.number} in one term, so "
-                    "it shows its peers different logs. Ask the organiser before you use the model"
+                    "its peers have conflicting logs. Ask the organiser before you use the model"
                 )
         is_later = entries[-1].position > self.position
         return Continuation(entries, is_jump=True) if is_later else Continuation()
@@ -224,7 +224,9 @@ class SignedLog:
             if not all(
                 is_signed_stage(self._trust, each) for each in log.stages_in(accepted.entry)
             ):
-                raise IntegrityError(f"entry {accepted.number} has a stage without the run key")
+                raise IntegrityError(
+                    f"entry {accepted.number} has a stage that is not signed with the run key"
+                )
             self.state.check(accepted.entry)
             position = LogPosition(term, accepted.number, accepted.digest)
             verified.append(VerifiedEntry(signed, accepted.entry, position))

@@ -109,8 +109,8 @@ def _use_another_invite(
         return None
     if applicant.is_named and state.member_named(applicant.name) != member:
         raise Refused(
-            f"this invite is for {applicant.name}, but this state directory is {member.name}'s; "
-            "give another --dir"
+            f"this invite is for {applicant.name}, but this state directory belongs to "
+            f"{member.name}; use a different --dir"
         )
     try:
         _check_invite_has_room(state, applicant)
@@ -143,7 +143,9 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
         _check_share(state, member, hello)
     others = membership.occupants(now, with_expected=False) - {hello.peer}
     if len(others) >= state.manifest.admission.max_peers and hello.peer != state.host:
-        raise HostBusy(f"{_describe_full(state)}; this peer is admitted when another one leaves")
+        raise HostBusy(
+            f"{_describe_full(state)}; this peer will be admitted when another one leaves"
+        )
 
 
 def _check_share(state: RunState, member: log.Member, hello: Hello) -> None:
@@ -220,8 +222,8 @@ def _describe_full(state: RunState) -> str:
 def _check_role(member: log.Member, role: Role) -> None:
     if member.role is not role:
         raise Refused(
-            f"{short(member.peer)} is {member.role.noun} of this run and asks to be {role.noun}; "
-            "use another --name or --dir"
+            f"{short(member.peer)} is {member.role.noun} of this run and cannot join as "
+            f"{role.noun}; use another --name or --dir"
         )
 
 
@@ -235,9 +237,9 @@ def _check_single_process(
     timeout_s = 2 * membership.state.manifest.rounds.heartbeat_s
     if record.is_live and record.process != process and now - record.last_seen_at < timeout_s:
         raise DuplicateProcess(
-            f"identity {short(record.peer)} is in use by a running process ({record.name}); "
-            "every machine needs a state directory of its own (was the key file copied?). "
-            f"If the old process was killed, try again in {timeout_s:g} s"
+            f"identity {short(record.peer)} is in use by a running process ({record.name}); every "
+            "machine needs its own state directory (was the key file copied?). If the old process "
+            f"was killed, try again in {timeout_s:g} s"
         )
 
 

@@ -100,7 +100,7 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
     if _is_disk_full(membership):
         return "the host's disk is full; rounds resume when there is free space"
     if state.progress == 1:
-        return "the run has used its budget; waiting for the host to get the last weights"
+        return "the run's budget is exhausted; waiting for the host to receive the final weights"
     if clock.waits_for:
         return clock.waits_for + (_advise_to_excuse(membership, clock) if clock.is_notable else "")
     if state.open_round is not None and roster.expected(state):

@@ -33,8 +33,8 @@ NOTABLE_WAIT_S = 60.0  # longer waits are highlighted to the user
 def describe_over(reason: str) -> str:
     """Returns the error message for a peer that tries to join a run that has ended."""
     return (
-        f"the run is over ({reason}); 'decentra pull' gets its result, "
-        "and its organiser can continue it with 'decentra resume' or 'decentra stage'"
+        f"the run is over ({reason}); 'decentra pull' downloads its result, and its organiser can "
+        "continue it with 'decentra resume' or 'decentra stage'"
     )
 
 
@@ -141,7 +141,7 @@ class Ending:
         owed = "evaluations" if self.membership.state.manifest.is_sync else "deltas"
         subject = f"the last {owed} of {', '.join(names)}"
         if not awaited:
-            subject = "the host to get the last weights"
+            subject = "the host to receive the final weights"
         return replace(
             clock,
             waits_for=f"the run is ending; waiting for {subject}",

@@ -129,7 +129,7 @@ class ExpertPlacer:
             return wanted
         command = ["decentra", "invite", "RUN_DIR", member.name, "--max-experts", str(len(wanted))]
         raise Refused(
-            f"this peer asks for {name_experts(wanted)}, and its invite allows only the usual "
+            f"this peer requested {name_experts(wanted)}, but its invite allows only the default "
             f"share, {name_experts(usual)}; join without choosing experts, or ask the organiser "
             f"for another invite: {shlex.join(command)}"
         )

@@ -2,9 +2,10 @@
 
 The model is split into fragments (groups of parameters), and one peer aggregates the deltas for
 each fragment. With many trainers, these peers would receive too much traffic, so only a sample of
-the trainers sends in each round. That sample is called a *turn*.
+the trainers sends in each round.
 
-Sampling is deterministic, based on a hash of the turn number. This module performs no I/O.
+Sampling is deterministic, based on a hash of the sample's sequence number. This module performs no
+I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ MAX_DELTAS_PER_TURN = 1 << 14
 
 
 def turn_size(num_fragments: int) -> int:
-    """Returns the number of trainers that may send deltas in the same turn."""
+    """Returns the number of trainers that are sampled for one round."""
     # With F fragments and 2F senders, aggregating one fragment means receiving 2F deltas of about
     # 1/F of the model each. That is the size of two full-model deltas, regardless of F.
     return max(MIN_TURN_SIZE, min(2 * num_fragments, MAX_DELTAS_PER_TURN // num_fragments))
@@ -28,16 +29,17 @@ def turn_size(num_fragments: int) -> int:
 
 @dataclass
 class Turns:
-    """Samples the trainers for each turn, and tracks when each trainer was last sampled."""
+    """Samples the trainers for each round, and tracks when each trainer was last sampled."""
 
     _number: int = 0
     _last_turn_of: dict[PeerId, int] = field(default_factory=dict)
 
     def draw(self, trainers: Sequence[PeerId], size: int) -> tuple[PeerId, ...]:
-        """Returns the trainers of the next turn, or an empty tuple if all of them fit in one turn.
+        """Returns the next sample, or an empty tuple if there are at most `size` trainers.
 
-        Half of the turn consists of the trainers that have waited longest. The other half is chosen
-        pseudo-randomly, so that trainers that joined together do not stay in the same turn.
+        Half of the sample consists of the trainers that have waited longest. The other half is
+        chosen pseudo-randomly, so that trainers that joined together do not stay in the same
+        sample.
 
         Args:
             trainers: The candidates.
@@ -49,7 +51,7 @@ class Turns:
         by_lot = sorted(trainers, key=lambda peer: rendezvous(str(self._number), peer))
         by_wait = sorted(by_lot, key=lambda peer: self._last_turn_of.get(peer, 0))
         num_by_wait = size // 2
-        # Exclude the trainers of recent turns, which may not have finished their local steps yet.
+        # Exclude recently sampled trainers, which may not have finished their local steps yet.
         num_rested = (len(trainers) + size + 1) // 2
         in_lottery = set(by_wait[num_by_wait:num_rested])
         drawn = [peer for peer in by_lot if peer in in_lottery]

@@ -70,7 +70,7 @@ def list_urls(patterns: Sequence[str], config: str | None, split: str | None) ->
     common_start = os.path.commonprefix(urls)  # noqa: RUF071  # Truncated at a slash below.
     folder_url = common_start.rpartition("/")[0] + "/"
     if urls and not is_folder_url(folder_url):
-        raise ConfigError("--dataset: all files of a dataset have to be on one server")
+        raise ConfigError("--dataset: all files of a dataset must be on the same server")
     return UrlListing(folder_url, [unquote(url.removeprefix(folder_url)) for url in urls], unread)
 
 
@@ -110,7 +110,7 @@ def _why_unread(
     if split is None:
         return "a test or validation split" if name in evaluation_files else ""
     has_word = re.search(rf"(?<![A-Za-z]){re.escape(split)}(?![A-Za-z])", name)
-    return "" if has_word else f"not of the split {split}"
+    return "" if has_word else f"not in the split {split}"
 
 
 def _walk(root_url: str, wanted: str | None, unread: dict[str, Tally]) -> Iterator[str]:
@@ -125,7 +125,7 @@ def _walk(root_url: str, wanted: str | None, unread: dict[str, Tally]) -> Iterat
         except DataError:
             if not folder:
                 raise
-            add_to_tally(unread, "a folder without a readable list of files", folder)
+            add_to_tally(unread, "a folder without a readable directory listing", folder)
             continue
         for entry in entries:
             path = folder + entry
@@ -139,7 +139,9 @@ def _walk(root_url: str, wanted: str | None, unread: dict[str, Tally]) -> Iterat
                 folders.append(path)
             else:
                 add_to_tally(unread, "a folder whose name is too long or unprintable", path)
-    raise ConfigError(f"--dataset {root_url}: it has more than {MAX_FILES} folders; specify one")
+    raise ConfigError(
+        f"--dataset {root_url}: found more than {MAX_FILES} folders; specify a subfolder"
+    )
 
 
 def _entries_of(folder_url: str) -> list[str]:
@@ -148,11 +150,11 @@ def _entries_of(folder_url: str) -> list[str]:
         with open_url(folder_url) as answer:
             page = answer.read(MAX_INDEX_BYTES + 1)
         if len(page) > MAX_INDEX_BYTES:
-            raise OSError(f"the page has more than {MAX_INDEX_BYTES >> 20} MiB")
+            raise OSError(f"the index page is larger than {MAX_INDEX_BYTES >> 20} MiB")
     except (OSError, HTTPException) as error:
         raise DataError(
-            f"--dataset {folder_url}: no list of files ({error!s:.200}); "
-            "check the URL, or give --dataset once for each file"
+            f"--dataset {folder_url}: could not read the directory listing ({error!s:.200}); check "
+            "the URL, or pass --dataset once for each file"
         ) from None
     parser = _LinkParser(folder_url)
     parser.feed(page.decode(errors="replace"))

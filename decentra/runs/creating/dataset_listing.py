@@ -151,8 +151,8 @@ def list_dataset(
         activity.print_line(f"--dataset: unused columns: {', '.join(unused_columns)!r:.500}")
     if not _fits_memory(footers):
         activity.print_line(
-            "--dataset: it is too large to shuffle row by row, so its shards are shuffled; "
-            "if it is sorted by label, publish a shuffled copy"
+            "--dataset: the dataset is too large to shuffle row by row, so its shards are "
+            "shuffled; if it is sorted by label, publish a shuffled copy"
         )
     num_rows = sum(footer.num_rows for footer in footers)
     num_held_out_rows = count_held_out_rows(num_rows)
@@ -195,14 +195,16 @@ def _list_hub(name_and_revision: str, config: str | None, split: str | None) -> 
     files_by_split = {str(key): files for key, files in (builder.config.data_files or {}).items()}
     if split not in files_by_split:
         raise ConfigError(
-            f"--dataset-split: {name} has no split {split}; it has {', '.join(files_by_split)}"
+            f"--dataset-split: {name} has no split {split}; available splits: "
+            f"{', '.join(files_by_split)}"
         )
     names = [url.removeprefix(f"hf://datasets/{source}/") for url in files_by_split[split]]
     for file_name in names:
         if not is_parquet_name(file_name):
             raise ConfigError(
-                f"--dataset {name}: expected Parquet files in that repository, "
-                f"got {file_name!r:.100}. 'push_to_hub' of the datasets library writes such a copy"
+                f"--dataset {name}: expected Parquet files in that repository, got "
+                f"{file_name!r:.100}. Upload a Parquet copy with 'push_to_hub' from the datasets "
+                "library"
             )
     unread: dict[str, Tally] = {}
     for other in sorted(files_by_split.keys() - {split}):
@@ -212,7 +214,7 @@ def _list_hub(name_and_revision: str, config: str | None, split: str | None) -> 
 
 def _print_unread(unread: dict[str, Tally]) -> None:
     for reason, tally in unread.items():
-        line = f"--dataset: left out, {reason}: {tally.describe(MAX_PRINTED_FILES)}"
+        line = f"--dataset: left out ({reason}): {tally.describe(MAX_PRINTED_FILES)}"
         activity.print_line(without_escapes(line))
 
 
@@ -233,7 +235,7 @@ def _read_footers(
     if empty_names := [footer.name for footer in all_footers if not footer.num_rows]:
         _print_unread({"no rows": Tally(len(empty_names), empty_names)})
     if not footers:
-        raise DataError(f"--dataset {listing.source}: its files have no rows")
+        raise DataError(f"--dataset {listing.source}: the files contain no rows")
     for footer in footers:
         if footer.columns != footers[0].columns:
             raise DataError(

@@ -36,7 +36,7 @@ def read_held_out_file(dataset: DatasetSpec) -> bytes:
         return encode_held_out(reader.read_all(dataset.held_out_rows))
 
 
-@activity.step("checking some rows of the dataset")
+@activity.step("checking a sample of the dataset")
 def prepare_later_dataset(listed: DatasetSpec) -> DatasetSpec:
     """Validates a dataset for a later stage, and returns it with a new seed and no held-out rows.
 

@@ -102,8 +102,8 @@ class InitialAdapter:
         merged = f"{Path(self.name).resolve().name}-merged"
         command = shell_command("python", "-c", script, self.folder, tokenizer, merged)
         return ConfigError(
-            f"the adapter {self.name} cannot be used as it is: {reason}. "
-            f"Merge it into its base model, and then give {merged} instead: {command}"
+            f"the adapter {self.name} cannot be used as it is: {reason}. Merge it into its base "
+            f"model, and then pass {merged} instead: {command}"
         )
 
     def lora_config(self) -> LoraConfig:
@@ -116,7 +116,7 @@ class InitialAdapter:
 
         saved = self.saved_config.to_dict()
         if saved["peft_type"] != "LORA":
-            raise self.refusal("it is not LoRA")
+            raise self.refusal("it is not a LoRA adapter")
         if saved["init_lora_weights"] in HARMLESS_INITS:
             del saved["init_lora_weights"]
         defaults = asdict(LoraConfig())
@@ -136,7 +136,7 @@ class InitialAdapter:
         own = load_tokenizer(self.folder)
         of_base = load_tokenizer(self.base_folder)
         if own.get_vocab() != of_base.get_vocab() or own.eos_token != of_base.eos_token:
-            raise self.refusal("its tokenizer has different tokens from the base model's tokenizer")
+            raise self.refusal("its vocabulary or EOS token differs from the base model's")
         if not own.chat_template or own.chat_template == of_base.chat_template:
             return None
         return str(own.get_chat_template())
@@ -167,7 +167,9 @@ class InitialAdapter:
             return saved
         b_matrices = read_b_matrices(saved, model_config, config)
         if b_matrices is None:
-            raise self.refusal("peers can only train expert adapters that 'decentra pull' wrote")
+            raise self.refusal(
+                "peers can only train expert adapters that were exported by 'decentra pull'"
+            )
         return b_matrices
 
     def read_saved(self, model_config: PreTrainedConfig) -> dict[str, Tensor]:
@@ -190,7 +192,7 @@ class InitialAdapter:
 
     def _check_linear_layers(self, saved: dict[str, Tensor], adapted: Model) -> None:
         if hasattr(adapted.get_output_embeddings(), "lora_A"):
-            raise self.refusal("it adapts the output layer, which TRL's loss does not allow")
+            raise self.refusal("it adapts the output layer, which TRL's loss does not support")
         # PEFT converts transformers 4 module names for experts into `target_parameters`.
         if getattr(adapted.active_peft_config, "target_parameters", None):
             raise self.refusal("it adapts each expert as a separate layer")

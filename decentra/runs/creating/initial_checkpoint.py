@@ -98,8 +98,8 @@ class InitialWeights:
         num_experts = max(experts, default=0) + 1
         if experts and len(experts) < num_experts:
             raise ConfigError(
-                f"the model has {len(experts)} experts with numbers up to {num_experts - 1}: "
-                "some are missing, or not trained"
+                f"the model has {len(experts)} experts with indices up to {num_experts - 1}: some "
+                "are missing, or not trained"
             )
         return num_experts
 

@@ -82,8 +82,8 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
     source, hub = resolve_model(model, with_weights=False)
     if hub is None and not any(source.glob("*.safetensors")):
         raise ConfigError(
-            f"{source} has no weights in safetensors; "
-            "convert them, since other formats can contain executable code"
+            f"{source} has no safetensors weights; convert the weights to safetensors, since other "
+            "formats can contain executable code"
         )
     config = pretrained.load_model_config(source)
     tokenizer = load_tokenizer(source)
@@ -204,10 +204,10 @@ def read_model_config(path: Path, changes: Mapping[str, Any]) -> dict[str, Any]:
     """
     file = path / CONFIG_FILE if path.is_dir() else path
     if not file.is_file():
-        raise ConfigError(f"--config {path}: no such file; give a config.json of transformers")
+        raise ConfigError(f"--config {path}: no such file; pass a transformers config.json")
     values = {key: value for key, value in read_json(file).items() if key not in _CHECKPOINT_KEYS}
     if "model_type" not in values:
-        raise ConfigError(f"--config {path} has no model_type; give a config.json of transformers")
+        raise ConfigError(f"--config {path} has no model_type; pass a transformers config.json")
     if changes:
         check_keys(values, changes)
     return values | dict(changes)
@@ -274,8 +274,8 @@ def _check_routing(config: PreTrainedConfig) -> None:
     if not (isinstance(top_k, int) and isinstance(num_experts, int)):
         return
     if top_k < 1:
-        raise ConfigError(f"model.config: expected num_experts_per_tok of 1 or more, got {top_k}")
+        raise ConfigError(f"model.config: num_experts_per_tok must be at least 1, got {top_k}")
     if top_k > num_experts:
         raise ConfigError(
-            f"model.config: num_experts_per_tok {top_k} is more than num_experts {num_experts}"
+            f"model.config: num_experts_per_tok {top_k} exceeds num_experts {num_experts}"
         )

@@ -168,8 +168,8 @@ def create_run(
     is_adapter = model is not None and not is_full
     if lora is not None and not is_adapter:
         raise ConfigError(
-            "--lora-rank and --lora-targets describe an adapter on a pretrained model: "
-            "give --model without --full, or leave them out"
+            "--lora-rank and --lora-targets apply only to an adapter on a pretrained model; pass "
+            "--model without --full, or remove these options"
         )
     sharing = sharing or Sharing()
     settings = settings or {}
@@ -202,8 +202,8 @@ def create_run(
         computed: Settings = {"model": {"config": values}}
     elif config_file is not None or tokenizer is not None:
         raise ConfigError(
-            f"{model} already has its own tokenizer and configuration: "
-            "leave out --tokenizer and --config"
+            f"{model} already has its own tokenizer and configuration; remove --tokenizer and "
+            "--config"
         )
     else:
         initial = open_pretrained(model, is_full=is_full, chat_template=chat_template)
@@ -284,8 +284,8 @@ def _check_bits(bits: int | None, size: ModelSize, *, is_adapter: bool) -> None:
         return
     if size.possible_bits or not (is_adapter or size.expert_parameters):
         raise ConfigError(
-            "--bits applies only to the frozen weights in an adapter run, or to frozen experts, "
-            "in a model that is not already quantized; leave it out"
+            "--bits applies only to the frozen weights in an adapter run, or to frozen experts, in "
+            "a model that is not already quantized; remove this option"
         )
     possible_bits(size, bits, has_accelerator=True)  # Raises for a dense model in 8 bits.
 
@@ -334,8 +334,8 @@ def _complete_sharing(
 
     if sharing.num_experts or sharing.trains_dense or sharing.placement:
         raise ConfigError(
-            "--num-experts, --shared and --placement split experts among peers, but this model "
-            f"has no experts that can be split: {reason or 'it is dense'}. Leave them out"
+            "--num-experts, --shared and --placement split experts among peers, but this model has "
+            f"no experts that can be split: {reason or 'it is dense'}. Remove these options"
         )
     if reason:
         warnings.warn(
@@ -368,8 +368,8 @@ def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) ->
         )
     if (sharing.num_experts or 1) > num_experts:
         warnings.warn(
-            f"--num-experts {sharing.num_experts}: the model has {num_experts}, "
-            "so each peer trains all of them",
+            f"--num-experts {sharing.num_experts}: the model has only {num_experts} experts, so "
+            "each peer trains all of them",
             stacklevel=3,
         )
 

@@ -57,7 +57,7 @@ def check_routers_learn(model: PreTrainedModel) -> None:
     except Exception as error:  # An invalid configuration can raise many exception types.
         reason = str(error).partition("\n")[0]
         raise ConfigError(
-            f"model.config: transformers builds this model, but cannot run it: {reason:.200}. "
+            f"model.config: the model can be built, but its forward pass fails: {reason:.200}. "
             "Check the sizes that you have changed"
         ) from None
     if untrained is not None:
@@ -93,8 +93,11 @@ def _matrices_of(call: Routing) -> list[Tensor]:
 
 def _remedy(call: Routing, config: PreTrainedConfig) -> str:
     if call.chosen_experts().shape[1] > 1:
-        return "Choose layers with another kind of router"
-    remedy = "The weight of a token's only expert is always 1. Set num_experts_per_tok to 2 or more"
+        return "Use layers with a different router type"
+    remedy = (
+        "With top-1 routing, the normalised routing weight is always 1. Set num_experts_per_tok to "
+        "2 or more"
+    )
     if hasattr(config, "norm_topk_prob"):
         remedy += ", or norm_topk_prob = false"
     return remedy

@@ -86,12 +86,12 @@ def read_settings(run: RunDir, file: Path | None, *overrides: Settings) -> dict[
             raise ConfigError(f"init: expected a table for '{table}', got {settings[table]!r:.80}")
     for key in _COMPUTED_KEYS:
         if key in settings:
-            raise ConfigError(f"init: '{key}' is computed; leave it out")
+            raise ConfigError(f"init: '{key}' is computed automatically; remove it")
     for key in settings["model"]:
         if key in _COMPUTED_MODEL_KEYS or key not in ModelSpec.model_fields:
             raise ConfigError(
-                f"model.{key:.60}: a model's shape is its configuration in transformers; "
-                "change that with --set model.config.KEY=VALUE, or give one with --config"
+                f"model.{key:.60}: the architecture is defined by the transformers config; "
+                "override it with --set model.config.KEY=VALUE, or pass a config.json with --config"
             )
     return settings
 

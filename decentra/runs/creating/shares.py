@@ -56,7 +56,11 @@ def choose_pretraining_share(
     fitting = [size for size, workload in workloads.items() if workload.place == "device"]
     gpu = f"a GPU of {format_gib(feasibility.USUAL_GPU_BYTES)}"
     if not fitting:
-        return num_even, f"each peer trains {num_even} of {num_all} experts; no share fits {gpu}"
+        return (
+            num_even,
+            f"each peer trains {num_even} of {num_all} experts; even the smallest subset does not "
+            f"fit {gpu}",
+        )
 
     def round_steps(size: int) -> float:
         manifest = with_share(size)
@@ -118,17 +122,20 @@ def choose_adapter_share(manifest: Manifest) -> tuple[int | None, str]:
     share = max(fitting, default=None)
 
     duration = format_duration(max(1, upload_s(manifest, num_all)))
-    uploads = f"at {manifest.rounds.up}, a peer with all experts uploads for {duration} in the run"
+    uploads = (
+        f"at {manifest.rounds.up}, training all experts takes {duration} of upload time per peer "
+        "over the whole run"
+    )
     if share == num_all:
         reason = f"each peer trains all {num_all} experts, which gives the best model: {uploads}"
     else:
         reason = (
-            f"each peer trains {share or num_least} of {num_all} experts, because {uploads}. "
-            "A faster --upload or --num-experts makes the shares larger, and the model better"
+            f"each peer trains {share or num_least} of {num_all} experts, because {uploads}. Raise "
+            "--upload or --num-experts to train more experts per peer, which improves the model"
         )
     if share is not None and manifest.placement.has_fixed_shares:
         reason += (
-            ". The shares overlap, so 'pull --without' cannot remove a single peer's experts; "
-            "--no-shared gives each expert one owner"
+            ". The peers' expert assignments overlap, so 'pull --without' cannot remove a single "
+            "peer's experts; --no-shared gives each expert one owner"
         )
     return share, reason

@@ -207,7 +207,8 @@ async def _fetch_round(reader: RunReader, state: RunState, choice: RoundChoice) 
     if choice is None and result is not None and result.round < state.num_rounds:
         reason = (
             f"the run's result is round {result.round}, which is rebuilt from the host's updates, "
-            "so the host has to stay online. 'decentra pull --round last' gives the last round"
+            "so the host must stay online. To download the last round instead, use 'decentra pull "
+            "--round last'"
         )
         if isinstance(reader, HostReader):
             activity.print_line(reason)
@@ -215,7 +216,8 @@ async def _fetch_round(reader: RunReader, state: RunState, choice: RoundChoice) 
             return await fetch_weights(reader, result.round)
         except (ConfigError, Refused, Unreachable) as error:
             warnings.warn(
-                f"the run's result is round {result.round}, but this is its last round: {error}",
+                f"could not fetch the run's result (round {result.round}), so the last round is "
+                f"used instead: {error}",
                 stacklevel=1,
             )
     return await fetch_weights(reader)
@@ -229,8 +231,8 @@ def _trained_format(state: RunState) -> PromptFormat | None:
     kinds = sorted({prompt_format.kind for prompt_format in formats})
     if usual is not None and len(kinds) > 1:
         warnings.warn(
-            f"the peers trained on different formats: {', '.join(kinds)}. "
-            f"'decentra generate' uses {usual.kind}, unless you give it --format",
+            f"the peers trained on different formats: {', '.join(kinds)}. 'decentra generate' "
+            f"uses {usual.kind}, unless you pass --format",
             stacklevel=1,
         )
     return usual
@@ -247,11 +249,11 @@ def _check_options(manifest: Manifest, options: _PullOptions) -> None:
         if manifest.is_adapter:
             reason = "the run does not have the base model"
         raise ConfigError(
-            f"--merge merges an adapter into its base model, and {reason}; leave it out"
+            f"--merge merges an adapter into its base model, but {reason}; remove this option"
         )
     if options.without and not manifest.placement.has_fixed_shares:
         raise ConfigError(
-            "--without resets a peer's own experts, and in this run no peer owns any. "
+            "--without resets the experts that a peer owns, but this run has no owned experts. "
             "'decentra rollback --before NAME' rolls a run back to before a peer's first delta"
         )
 
@@ -263,7 +265,9 @@ async def _wait_for_last_rounds(reader: RunReader) -> None:
         if not status.swarm.is_stopping or status.swarm.is_over:
             return
         if status.view_of is not None:
-            reason = "the run cannot end while the host is offline; pull again when it is back"
+            reason = (
+                "the run cannot end while the host is offline; pull again when the host is online"
+            )
             reader.events.emit("waiting", reason=reason)
             return
         reason = f"{status.diagnostics.reason}. With --round NUMBER, pull does not wait"

@@ -41,8 +41,9 @@ class FetchedWeights:
 
     Attributes:
         layout: The mapping of tensors to fragments.
-        vectors: fp32 [N] for each fragment. The functions below modify them in place.
-        states: The state of each fragment in the log when its weights were fetched.
+        vectors: The flattened fp32 weights of each fragment, of shape [N]. `average_last_rounds`
+            and `reset_experts` modify them in place.
+        states: The version of each fragment's weights (digest, log entry and round).
     """
 
     layout: Layout
@@ -72,7 +73,7 @@ async def fetch_weights(reader: RunReader, round_number: int | None = None) -> F
     if not _is_round(weights, state, round_number):
         raise IntegrityError(
             f"the stored weights do not match round {round_number} in the log; try again, or "
-            "tell the run's organiser"
+            "contact the run's organiser"
         )
     return weights
 
@@ -135,8 +136,8 @@ async def _fetch_index(reader: RunReader, state: RunState, round_number: int) ->
         return history.index_of(round_number)
     choices = format_rounds({*historic, *indexes, state.num_rounds})
     raise ConfigError(
-        f"round {round_number} is not kept; choose from {choices}. Only the host keeps earlier "
-        "rounds"
+        f"no checkpoint for round {round_number}; available: {choices}. Only the host stores "
+        "earlier rounds"
     )
 
 
@@ -148,7 +149,9 @@ async def _fetch_kept_round(
     for fragment in _with_progress(layout):
         files = listed.get(fragment.id)
         if files is None:
-            raise IntegrityError(f"the stored round lacks {fragment.id}; tell the run's organiser")
+            raise IntegrityError(
+                f"the checkpoint is missing fragment {fragment.id}; contact the run's organiser"
+            )
         weights.vectors[fragment.id] = await _replay(reader, fragment, files)
         weights.states[fragment.id] = FragmentState(
             fragment.id,
@@ -161,7 +164,7 @@ async def _fetch_kept_round(
 
 
 async def _replay(reader: RunReader, fragment: Fragment, files: FragmentFiles) -> Tensor:
-    """Rebuilds a fragment's weights, fp32 [N], from a checkpoint and its updates."""
+    """Returns a fragment's flat fp32 weights, rebuilt by applying updates to a checkpoint."""
     _, checkpoint = files.checkpoints[0]
     blob = await reader.blob(checkpoint, FLOAT_BYTES * fragment.num_elements)
     values_N = decode_weights(fragment, blob)
@@ -170,7 +173,8 @@ async def _replay(reader: RunReader, fragment: Fragment, files: FragmentFiles) -
         values_N.add_(decode_packet(packet, fragment).dense())
     if digest_of_weights(values_N) != files.newest_weights:
         raise IntegrityError(
-            f"the stored weights of {fragment.id} do not match their digest; tell the organiser"
+            f"the stored weights of {fragment.id} do not match their digest; contact the run's "
+            "organiser"
         )
     return values_N
 
@@ -206,7 +210,8 @@ async def reset_experts(
     """Resets the experts of some peers, given by name or id, to the run's initial weights.
 
     Returns:
-        A description of what was removed and what could not be removed.
+        The experts that were reset, the other peers that also trained those experts, and whether
+        the removed peers trained dense parameters, which are not reset.
     """
     manifest = reader.manifest
     shares = await reader.shares()

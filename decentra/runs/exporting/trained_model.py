@@ -58,7 +58,7 @@ class TrainedModel:
 
     Attributes:
         manifest: The run's manifest.
-        files: The model's small files, such as its configuration and tokenizer, by name.
+        files: The model's non-weight files, such as its configuration and tokenizer, by name.
         state: The trained tensors, fp32, by name.
         frozen: The file with the model's frozen tensors, if the run has one.
         training: The round count and per-peer metrics, for the model card.
@@ -102,7 +102,7 @@ class TrainedModel:
         """
         if CONFIG_FILE not in self.files:
             raise IntegrityError(
-                f"run '{self.manifest.name}' has no {CONFIG_FILE}; tell its organiser"
+                f"run '{self.manifest.name}' has no {CONFIG_FILE}; contact the run's organiser"
             )
         config = config_from_bytes(self.files[CONFIG_FILE])
         check_size(self.manifest, config)
@@ -119,7 +119,7 @@ class TrainedModel:
         try:
             frozen = safetensors.torch.load_file(self.frozen)
         except safetensors.SafetensorError as error:
-            raise IntegrityError(f"the run's untrained tensors cannot be read: {error}") from None
+            raise IntegrityError(f"the run's frozen tensors cannot be read: {error}") from None
         return frozen | dict(self.state)
 
 
@@ -178,8 +178,8 @@ def _warn_of_format(folder: Path) -> None:
     with TensorFiles(folder) as merged:
         dtype = str(merged.main_dtype()).removeprefix("torch.")
     warnings.warn(
-        f"the base model is quantized, but the merged one is written in {dtype}: "
-        "quantizing it again would lose much of what the adapter has learned",
+        f"the base model is quantized, but the merged model is saved in {dtype}: quantizing it "
+        "again would lose much of what the adapter has learned",
         stacklevel=1,
     )
 
@@ -209,7 +209,7 @@ def _checked_adapter(trained: TrainedModel, config: PreTrainedConfig) -> LoraCon
     check_adapter_limits(config, adapter, max_adapter_parameters(trained.manifest))
     found = {name: tuple(tensor.shape) for name, tensor in trained.state.items()}
     if not adapter.target_parameters:
-        raise IntegrityError("the run's adapter targets no experts; tell its organiser")
+        raise IntegrityError("the run's adapter targets no experts; contact the run's organiser")
     expected = adapter_weights(build_adapted_meta_model(config, adapter)).shapes
     check_tensors_fit(found, expected, "the run's adapter")
     return adapter
@@ -227,7 +227,8 @@ def _write_checkpoint(folder: Path, trained: TrainedModel) -> None:
         run_name = run_names.get(name, name)
         if run_name not in tensors or tensors[run_name].shape != shapes[name]:
             raise IntegrityError(
-                f"the run is missing tensor {name} of shape {shapes[name]}; tell its organiser"
+                f"the run is missing tensor {name} of shape {shapes[name]}; contact the run's "
+                "organiser"
             )
         tensor = tensors[run_name]
         return tensor.to(base_format.dtype) if run_name in trained.state else tensor

@@ -31,7 +31,9 @@ def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
     warnings = [unfinished]
     lacking = [peer["name"] for peer in result["peers"] if peer["coverage"] < MIN_COVERAGE]
     if lacking and result["round"]:
-        warnings.append(f"The model lacks some or all of the training of {', '.join(lacking)}.")
+        warnings.append(
+            f"The model is missing some or all of the training of {', '.join(lacking)}."
+        )
     return TrainingRecord(
         num_rounds=result["round"],
         table=result_table(result),

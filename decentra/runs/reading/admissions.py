@@ -1,7 +1,7 @@
 """Stores and finds the local credentials that let `status` and `pull` work without the host.
 
 When the host is offline, these commands query the peers instead. Peers only answer requests that
-carry a credential signed by the host, which the code calls an admission. This module looks for two
+carry a credential signed by the host (see `LocalAdmission`). This module looks for two
 kinds of credential on the local machine:
 
     Peer credential: Issued when a peer joins the run, and saved in that peer's state directory.

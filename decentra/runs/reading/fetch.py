@@ -82,7 +82,7 @@ async def cache_frozen_tensors(access: RunAccess, events: LogEvents) -> Path:
     manifest = access.manifest
     if FROZEN_WEIGHTS_FILE not in manifest.files:
         raise IntegrityError(
-            f"run '{manifest.name}' is missing its frozen tensors; tell its organiser"
+            f"run '{manifest.name}' is missing its frozen tensors; contact the run's organiser"
         )
     downloader = host_downloader(access.client)
     reader = HostReader(manifest, events, access.trust, access.client, downloader, remember=None)

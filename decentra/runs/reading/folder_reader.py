@@ -50,7 +50,9 @@ from decentra.storage.replica_state import ReplicaState, read_replica_state
 from decentra.storage.round_history import RoundHistory, read_history
 from decentra.storage.stored_weights import newest_on_disk
 
-USE_THE_HOST = "Pull with the invite while the host runs, or from the organiser's folder of the run"
+USE_THE_HOST = (
+    "Pull with the invite while the host is online, or from the organiser's run directory"
+)
 
 
 @dataclass(frozen=True)
@@ -126,7 +128,8 @@ class FolderReader(RunReader):
         if store is None or store.digest != digest:
             raise IntegrityError(
                 f"the weights of {fragment} in {stored.root} do not match the log: a file is "
-                "missing or corrupt. Restore the folder from a backup, or pull from another peer's"
+                "missing or corrupt. Restore the folder from a backup, or pull from another peer's "
+                "state directory"
             )
         return bytes(as_bytes(store.values_N))
 
@@ -157,10 +160,7 @@ class PeerFolderReader(FolderReader):
     def _cache_with(self, name: str) -> Path:
         cache = model_folder(self.manifest.run_id())
         if not (cache / name).is_file():
-            raise ConfigError(
-                f"the model needs {name}, which this machine does not have in {cache}. "
-                f"{USE_THE_HOST}"
-            )
+            raise ConfigError(f"the model file {name} is missing from {cache}. {USE_THE_HOST}")
         return cache
 
 
@@ -172,7 +172,7 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
     trust = TrustChain(manifest.run_id(), folder.read(RUN_PUBLIC_KEY_FILE) or b"")
     events = LogEvents(run=trust.run_id[:8])
     events.emit("reading-folder", reason=f"the host is offline; reading weights from {run.root}")
-    replica = _replica_state(folder, "Start 'decentra host' once, so that it fetches them")
+    replica = _replica_state(folder, "Start 'decentra host' once, to fetch the weights")
 
     signed_log = SignedLog(manifest, trust)
     with _scratch_folder() as scratch:
@@ -211,7 +211,7 @@ def open_peer_folder(root: Path) -> Iterator[PeerFolderReader]:
 def _replica_state(folder: Folder, advice: str) -> ReplicaState:
     state = read_replica_state(folder)
     if state is None:
-        raise ConfigError(f"{folder.root} has no weights of the run. {advice}")
+        raise ConfigError(f"{folder.root} contains no weights for this run. {advice}")
     return state
 
 
@@ -261,7 +261,7 @@ def _weights_on_disk(
     files = {listed.fragment: listed for listed in replica.files if listed.checkpoints}
     for fragment in state.manifest.initial_checkpoint:
         if fragment not in files or fragment not in newest:
-            raise IntegrityError(f"{blob_folders[0].parent} has no weights of {fragment}")
+            raise IntegrityError(f"{blob_folders[0].parent} contains no weights for {fragment}")
         files[fragment], reached = newest_on_disk(
             files[fragment], newest[fragment], entries, has_blob
         )
@@ -269,8 +269,8 @@ def _weights_on_disk(
 
     if state.fragment_states != newest:
         reason = (
-            f"this folder lacks the newest updates: it has round {state.num_rounds}, "
-            f"and the run has reached round {num_rounds}"
+            f"this folder is missing the newest updates: it is at round {state.num_rounds}, and "
+            f"the run has reached round {num_rounds}"
         )
         events.emit("reading-folder", reason=reason)
     return files

@@ -47,8 +47,8 @@ class PeerReader(RunReader):
     """Reads the data that peers store: the newest weights, recent updates and config files.
 
     Attributes:
-        survey: Queries the peers.
-        downloader: Downloads weights and files from the peers.
+        survey: The client that queries the peers for the run's state.
+        downloader: The downloader that fetches weights and files from the peers.
         newest: The peers' latest responses. They are refreshed after a failed request, because the
             peers may have advanced to a later round.
     """
@@ -105,7 +105,7 @@ class PeerReader(RunReader):
 
 
 def _only_at_host(need: str) -> ConfigError:
-    return ConfigError(f"{need}, which only the host has; pull again when it is back")
+    return ConfigError(f"{need}, which only the host has; pull again when the host is online")
 
 
 @asynccontextmanager

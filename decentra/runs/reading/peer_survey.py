@@ -4,7 +4,7 @@ Each peer returns its copy of the run log (the signed, append-only log of update
 changes) and its own status. The newest log determines the state. The log tracks the weights per
 fragment, a group of parameters that is synchronised as a unit.
 
-Peers only answer requests that carry a credential (an "admission"), so the query uses one that a
+Peers only answer requests that carry a credential (`LocalAdmission`), so the query uses one that a
 local peer or observer saved earlier. That peer may still be running, and two p2p nodes cannot share
 an identity. The query therefore runs under a temporary identity, and the saved credential is
 delegated to it.
@@ -89,7 +89,7 @@ class PeerSurvey:
 
     Attributes:
         admission: The credential that is presented to the peers.
-        exchange: Sends requests to the peers.
+        exchange: The request-response channel to the peers.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class PeerSurvey:
                 return _combine(answers)
         refusals = [reason for reason in reasons if "revoked" in reason]
         detail = (refusals or reasons or ["no peer address is known"])[0]
-        raise Unreachable(f"no peer answers either ({detail})")
+        raise Unreachable(f"no peer is reachable either ({detail})")
 
     def _credentials(self) -> bytes:
         admission = self.admission
@@ -165,7 +165,7 @@ class PeerSurvey:
         signed_log = SignedLog(self.admission.manifest, trust)
         signed_log.extend(await self.exchange.ask(peer, GetLog(signed_log.position)))
         if not signed_log.tail:
-            raise Unreachable("it has no log yet")
+            raise Unreachable("the peer has no log yet")
         chunks = await self.exchange.ask(peer, GetSwarm())
         report = serialization.from_bytes(SwarmReport, b"".join(chunks), extra="ignore")
         return _Answer(signed_log, report)
@@ -178,7 +178,7 @@ def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
     revoked = set[str]().union(*(signed_log.state.revoked for signed_log in logs))
     admitted = {peer: answer for peer, answer in answers.items() if peer not in revoked}
     if not admitted:
-        raise Unreachable("only revoked peers answer")
+        raise Unreachable("only revoked peers responded")
 
     def rank(peer: PeerId) -> tuple[bool, int, bool]:
         answer = admitted[peer]

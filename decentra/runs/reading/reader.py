@@ -5,7 +5,6 @@
 its digest.
 
 Terms:
-    Averaging service: The coordinator (a gRPC server) on the host.
     Log: The run's signed, append-only log of updates and membership changes.
     Manifest: The run's immutable configuration.
     Fragment: A group of parameters that is synchronised as a unit.
@@ -92,8 +91,8 @@ class RunReader(ABC):
 
     Attributes:
         manifest: The run's manifest.
-        events: Logs progress for the user.
-        trust: Verifies signatures.
+        events: The logger for progress messages.
+        trust: The chain of trust for verifying signatures.
     """
 
     manifest: Manifest
@@ -156,7 +155,7 @@ class RunReader(ABC):
         """Returns a non-weight file, such as the tokenizer, after checking that it is safe."""
         if len(self.manifest.files[name]) != 1:
             raise IntegrityError(
-                f"{name} of run '{self.manifest.name}': expected {PART_BYTES} bytes at most"
+                f"{name} of run '{self.manifest.name}': expected at most {PART_BYTES} bytes"
             )
         return sanitiser.sanitise(name, await self._file_part(name, 0))
 
@@ -194,8 +193,8 @@ class HostReader(RunReader):
     """Reads a run from its host. Downloads are retried during an outage.
 
     Attributes:
-        client: Calls the averaging service.
-        downloader: Fetches blobs through `client`.
+        client: The gRPC client for the coordinator on the host.
+        downloader: The downloader that fetches blobs through `client`.
         remember: A callback that saves an observer credential and the given peers' addresses. None
             when reading with a peer's credentials.
         local: A source on this machine, which is tried before downloading.
@@ -317,8 +316,8 @@ async def open_reader(
         own_folder: The state directory of a local peer whose credentials may be used, if known.
 
     Raises:
-        Unreachable: The averaging service does not answer.
-        Refused: The service rejects the invite.
+        Unreachable: The coordinator is not responding.
+        Refused: The coordinator rejects the invite.
     """
     events = LogEvents(run=invite.run_id[:8])
     trust = TrustChain(invite.run_id, invite.run_public)

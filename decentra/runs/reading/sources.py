@@ -1,7 +1,7 @@
 """Chooses where a run is read from: its host, its peers, or a folder.
 
 `status`, `history` and `pull` try the host first. If it is offline, they can query the peers with a
-locally saved credential (an "admission"), or read the organiser's run directory. Each source is
+locally saved credential, or read the organiser's run directory. Each source is
 wrapped in a `RunReader`.
 """
 

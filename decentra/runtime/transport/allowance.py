@@ -4,7 +4,7 @@ Servers use these limiters while handling requests, to cap each client's CPU tim
 bytes that it makes the server store. Each client has its own bucket, and all buckets share one
 drain rate under max-min fairness. A client is throttled while its bucket is too full.
 
-In this module, a client is called a *holder* and the fill level of its bucket is its *debt*.
+A client is identified by its `holder` key. Its debt is the fill level of its bucket.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 
 T = TypeVar("T")
 
-PAYMENT_INTERVAL_S = 0.05  # Minimum interval between debt updates, which iterate over all holders.
+PAYMENT_INTERVAL_S = 0.05  # Minimum interval between debt updates, which iterate over all clients.
 FREE_TIME_S = 1.0  # Event loop time that all callers combined may use before being throttled.
 # Estimated CPU time per byte sent or received that is spent outside the handlers (TLS, copies).
 BYTE_S = 2e-9
@@ -43,15 +43,15 @@ def fair_share(amount: float, demands: Collection[float]) -> float:
 
 @dataclass
 class Allowance:
-    """A leaky-bucket rate limiter whose drain rate is shared fairly among holders.
+    """A leaky-bucket rate limiter whose drain rate is shared fairly among clients.
 
-    Usage is charged after a request has run. A holder is throttled while its debt exceeds either
+    Usage is charged after a request has run. A client is throttled while its debt exceeds either
     `free_debt` or its fair share of `total_free_debt`.
 
     Attributes:
-        rate: Total debt drained per second. Each holder with a debt gets its `fair_share`.
-        free_debt: Burst size per holder, which is the maximum debt before throttling starts.
-        total_free_debt: Burst size for all holders combined.
+        rate: Total debt drained per second. Each client with a debt gets its `fair_share`.
+        free_debt: Burst size per client, which is the maximum debt before throttling starts.
+        total_free_debt: Burst size for all clients combined.
     """
 
     rate: float
@@ -62,25 +62,25 @@ class Allowance:
     _paid_at_s: float = -math.inf
 
     def charge(self, holder: str, amount: float, now_s: float) -> None:
-        """Adds `amount` to a holder's debt."""
+        """Adds `amount` to a client's debt."""
         self._debts[holder] = self.debt_of(holder, now_s) + amount
 
     def clear(self, holder: str) -> None:
-        """Resets a holder's debt to zero."""
+        """Resets a client's debt to zero."""
         self._debts.pop(holder, None)
 
     def must_wait(self, holder: str, now_s: float) -> bool:
-        """Returns whether a holder's debt exceeds the limit, which depends on the other debts."""
+        """Returns whether a client's debt exceeds the limit, which depends on the other debts."""
         debt = self.debt_of(holder, now_s)
         return debt > self._max_debt
 
     def debt_of(self, holder: str, now_s: float) -> float:
-        """Returns a holder's current debt."""
+        """Returns a client's current debt."""
         self._pay(now_s)
         return self._debts.get(holder, 0.0)
 
     def total_debt(self, now_s: float) -> float:
-        """Returns the sum of all holders' debts."""
+        """Returns the sum of all clients' debts."""
         self._pay(now_s)
         return sum(self._debts.values())
 
@@ -115,19 +115,19 @@ class LoopTime:
         return await _Timed(coroutine, self._cpu_s, charge)
 
     def charge(self, holder: str, spent_s: float) -> None:
-        """Charges a holder for time that was spent on its behalf."""
+        """Charges a client for time that was spent on its behalf."""
         self._allowance.charge(holder, spent_s, self._clock_s)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(PAYMENT_INTERVAL_S, self._tick)
 
     def must_wait(self, holder: str) -> bool:
-        """Returns whether a holder has exceeded its share of event loop time."""
+        """Returns whether a client has exceeded its share of event loop time."""
         return self._allowance.must_wait(holder, self._clock_s)
 
     async def wait(self, holder: str) -> None:
-        """Blocks until a holder is no longer throttled.
+        """Blocks until a client is no longer throttled.
 
-        Concurrent calls for the same holder are released one at a time, so that each request is
+        Concurrent calls for the same client are released one at a time, so that each request is
         charged before the next starts. Do not call this while holding a lock that other callers
         need.
         """

@@ -24,7 +24,7 @@ from decentra.runtime.transport.streams import CHUNK_BYTES, StreamPair
 
 _EXPECTED_URL = "http://HOST:PORT or http://USER:PASSWORD@HOST:PORT"
 _ADVICE_BY_STATUS: dict[int, str] = {
-    HTTPStatus.UNAUTHORIZED: "check the user and the password in HTTPS_PROXY",
+    HTTPStatus.UNAUTHORIZED: "check the user name and password in HTTPS_PROXY",
     HTTPStatus.PROXY_AUTHENTICATION_REQUIRED: (
         "HTTPS_PROXY needs a valid login, as in http://USER:PASSWORD@HOST:PORT"
     ),
@@ -113,7 +113,7 @@ class HttpProxy:
                 f"{self} did not respond to CONNECT {target} within {timeout_s:g} s"
             ) from None
         except OSError as error:
-            raise Unreachable(f"{self} does not answer ({error})") from None
+            raise Unreachable(f"{self} is not responding ({error})") from None
         except h11.RemoteProtocolError:
             raise Unreachable(f"{self} sent no valid HTTP response to CONNECT {target}") from None
         return reader, writer
@@ -133,5 +133,5 @@ class HttpProxy:
                 connection.receive_data(await reader.read(CHUNK_BYTES))
         if connection.their_state is not h11.SWITCHED_PROTOCOL:
             status = f"{event.status_code} {responses.get(event.status_code, '(unknown)')}"
-            advice = _ADVICE_BY_STATUS.get(event.status_code, "it cannot reach that address")
+            advice = _ADVICE_BY_STATUS.get(event.status_code, "the proxy cannot reach that address")
             raise Unreachable(f"{self} responded to CONNECT {target} with {status}; {advice}")

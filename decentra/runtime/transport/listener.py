@@ -4,10 +4,10 @@ gRPC and uvicorn either accept unlimited connections or reject all clients once 
 `Listener` therefore accepts connections on the public port and forwards the bytes to the server
 without decrypting or modifying them.
 
-A new connection is unauthenticated (a "stranger" in the code). It counts against the quota of its
-IP address and is limited to `MAX_UNADMITTED_BYTES` and `UNADMITTED_S`. Once the client presents
-valid credentials, the server calls `Listener.admit`. The admitted connection counts against the
-quota of the authenticated identity instead.
+A new connection is unauthenticated. It counts against the quota of its IP address and is limited to
+`MAX_UNADMITTED_BYTES` and `UNADMITTED_S`. Once the client presents valid credentials, the server
+calls `Listener.admit`. The admitted connection counts against the quota of the authenticated
+identity instead.
 """
 
 from __future__ import annotations

@@ -135,7 +135,7 @@ class RowEncoder:
 
     def describe_limit(self) -> str:
         """Returns the description of the length limit used in skip and truncation reasons."""
-        return f"{self.max_length} tokens, which --sft max_length=N changes"
+        return f"{self.max_length} tokens; set the limit with --sft max_length=N"
 
     def _encode_whole(self, row: DataRow) -> tuple[list[tuple[list[int], list[int]]], list[str]]:
         """Returns the untruncated tokens and labels of each sequence, and the notes on the row."""
@@ -243,7 +243,7 @@ def make_encoder(
         raise ConfigError("--sft dataset_text_field: select the column with --columns text=NAME")
     max_length = arguments.get("max_length", SFT_MAX_LENGTH)
     if arguments.get("packing") and max_length is None:
-        raise ConfigError("packing needs a length; give --sft max_length=N")
+        raise ConfigError("packing requires a maximum length; pass --sft max_length=N")
     if max_length is not None and max_length < 2:
         raise ConfigError(f"max_length: expected at least 2 tokens, got {max_length}")
     if arguments.get("eos_token") in tokenizer.get_vocab():  # TRL rejects unknown tokens.

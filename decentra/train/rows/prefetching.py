@@ -98,7 +98,7 @@ class EncoderProcess:
                 self._pipe.send_bytes(json.dumps([vars(row) for row in rows]).encode())
                 answer = self._pipe.recv_bytes()
         except (OSError, EOFError):
-            raise DataError("the process that tokenizes rows was killed; join again") from None
+            raise DataError("the tokenizer process was killed; join again") from None
         kind, content = answer[:1], answer[1:]
         if kind != _BLOCK:
             raise (IntegrityError if kind == _HOSTILE else DataError)(content.decode())

@@ -109,7 +109,7 @@ def prepare_rows(
     usable = keep_usable(encoded, report)
     first = next(usable, None)
     if first is None:
-        raise DataError(f"no row can be trained on; {report}")
+        raise DataError(f"no usable training rows; {report}")
     example = next(pack([first], encoder))
     if on_example is not None:
         on_example(example)
@@ -122,12 +122,11 @@ def prepare_rows(
     notice = "no rows are held out, so there is no held-out loss"
     if holds_out:
         train, held_out = _hold_out(pieces, min_rows, encoder.max_length)
-        notice = "too few rows to hold any out, so there is no held-out loss"
+        notice = "too few rows for a held-out set, so there is no held-out loss"
     train = _pack_by_key(train, encoder, folder).remove_columns("is_joined")
     if held_out is not None:
         notice = (
-            f"{len(held_out)} rows are held out to validate the model, "
-            "so it is not trained on them. "
+            f"{len(held_out)} rows are held out for validation and excluded from training. "
             "Use --eval-data to choose other rows instead, or none"
         )
         held_out = _pack_by_key(held_out, encoder, folder).remove_columns(BOOKKEEPING_COLUMNS)
@@ -145,7 +144,7 @@ def check_most_rows_fit(report: RowReport, encoder: RowEncoder) -> None:
         raise DataError(
             f"{num_too_long} of {num_rows} rows are longer than the default of "
             f"{encoder.max_length} tokens, so the model would not learn how their answers end. "
-            "Give --sft max_length=N with a length that fits them, which takes more memory, or "
+            "Pass a larger --sft max_length=N, which takes more memory, or "
             f"--sft max_length={encoder.max_length} to truncate them"
         )
 
@@ -153,7 +152,7 @@ def check_most_rows_fit(report: RowReport, encoder: RowEncoder) -> None:
 def with_validation_rows(prepared: PreparedRows, validation: PreparedRows) -> PreparedRows:
     """Returns `prepared` with its held-out rows replaced by the rows of `validation`."""
     rows = validation.train
-    notice = f"{len(rows)} rows of --eval-data validate the model"
+    notice = f"{len(rows)} rows of --eval-data are used for validation"
     if len(rows) > MAX_VALIDATION_ROWS:
         notice = f"a sample of {MAX_VALIDATION_ROWS} of the {notice}"
         rows = rows.select(np.argsort(read_column(rows, "key"))[:MAX_VALIDATION_ROWS])

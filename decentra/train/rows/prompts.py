@@ -87,7 +87,7 @@ def encode_prompt(
     if system and not is_chat:
         raise ConfigError(
             f"--system is for chats, and the prompt's format is '{prompt_format.kind}'; "
-            "leave it out, or add --format chat"
+            "omit --system, or pass --format chat"
         )
     text = prompt
     if is_chat:
@@ -96,7 +96,7 @@ def encode_prompt(
         text = run_if_affordable(lambda: render_prompt(encoder, prompt_format, chat))
     tokens = run_if_affordable(lambda: encoder.encode_beginning(text, is_chat=is_chat))
     if not tokens:
-        raise ConfigError("the prompt has no tokens; give at least one word")
+        raise ConfigError("the prompt has no tokens; pass at least one word")
     return tokens
 
 

@@ -71,7 +71,9 @@ class PublicRows:
 
     def __init__(self, run: Run, overrides: Mapping[str, Any], location: str | None = None) -> None:
         if run.manifest.dataset is None:
-            raise ConfigError(f"run '{run.manifest.name}' has no public dataset: give your rows")
+            raise ConfigError(
+                f"run '{run.manifest.name}' has no public dataset; pass your own data"
+            )
         self._manifest = run.manifest
         self._first_dataset = run.manifest.dataset
         self._location = location
@@ -80,7 +82,7 @@ class PublicRows:
         self._folder = run.folder
         self._formats: Counter[PromptFormat] = Counter()
         if HELD_OUT_FILE not in run.manifest.files:
-            raise IntegrityError("the run is missing its held-out rows; tell its organiser")
+            raise IntegrityError("the run is missing its held-out rows; contact the organiser")
         self._held_out_rows = decode_held_out((run.folder / HELD_OUT_FILE).read_bytes())
         if self._ranks.is_first:
             self._encoder_process = EncoderProcess(self._encoder, self._folder)
@@ -132,7 +134,7 @@ class PublicRows:
             try:
                 location = locate_present(datasets, self._location, chosen_for=chosen_for)
             except ConfigError as error:
-                activity.print_line(f"training pauses; press Ctrl-C and join again: {error}")
+                activity.print_line(f"training is paused: {error}. Press Ctrl-C and join again")
             else:
                 can_read = True
                 self._prefetcher = self._make_prefetcher(datasets, location)
@@ -199,7 +201,7 @@ class PublicRows:
         report = RowReport()
         held_out = self._prepare(self._held_out_rows, report)
         if report.num_left_out and self._ranks.is_first:
-            effect = "; so the run has no held-out loss" if held_out is None else ""
+            effect = "; the run therefore has no held-out loss" if held_out is None else ""
             activity.print_line(f"the held-out rows: {report}{effect}")
         return held_out
 
@@ -216,7 +218,7 @@ class PublicRows:
                 sample = self._prepare(rows, report)
                 if sample is not None:
                     return sample
-        raise DataError(f"no row can be trained on; {report}")
+        raise DataError(f"no usable training rows; {report}")
 
     @activity.step(DOWNLOADING)
     def _read_all(self, reader: DatasetReader | None, numbers: range) -> list[DataRow]:

@@ -137,7 +137,7 @@ class ChatRenderer:
             if is_out_of_memory(error):
                 raise
             reason = " ".join(str(error)[:MAX_REASON_CHARACTERS].split())
-            raise UnusableRow(f"the chat template rejects it: {reason}") from None
+            raise UnusableRow(f"the chat template rejects the chat: {reason}") from None
         assert isinstance(text, str)
         check_growth("the chat template", len(str([chat, variables])), len(text))
         return text

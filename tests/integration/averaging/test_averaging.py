@@ -318,7 +318,7 @@ def forged_joins(host: LocalService) -> list[tuple[bytes, str]]:
         (signed_join(host, run_id=OTHER_RUN), "run"),
         (signed_join(host, kind="hello"), "purpose"),
         (signed_join(host, expires_in_s=-5), "expired"),
-        (signed_join(host, expires_in_s=3e7), "has to expire"),
+        (signed_join(host, expires_in_s=3e7), "has expired, or is valid for more"),
         (b"\xff\xff\xff", "expected a SignedStatement"),
         (signed_join(host, name="x" * 65), "64"),
         (signed_join(host, token=b""), "invit"),
@@ -411,7 +411,7 @@ def test_malformed_frames_are_rejected_and_finally_end_the_stream() -> None:
             await session.send(Heartbeat(1, Counters()))
             for _ in range(MAX_MALFORMED_FRAMES - 1):
                 await session._write(b"\xff")
-            with pytest.raises(Refused, match="messages of this stream were refused"):
+            with pytest.raises(Refused, match="messages on this stream were rejected"):
                 await receive_until_error(session)
             await assert_can_connect(client)
 
@@ -446,7 +446,7 @@ def test_only_the_run_key_can_revoke_peers_and_stop_the_run() -> None:
             session = await bob.connect(hello(BOB))
             with pytest.raises(Refused, match="signed by"):
                 await alice.command(MALLORY, "stop", "mine")
-            with pytest.raises(Refused, match="no command"):
+            with pytest.raises(Refused, match="does not support the command"):
                 await alice.command(RUN_KEY, "dance")
 
             assert BOB.peer_id in await alice.command(RUN_KEY, "revoke", BOB.peer_id)

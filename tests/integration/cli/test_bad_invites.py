@@ -31,14 +31,14 @@ VALID = Invite("ab" * 32, bytes(32), (BOOTSTRAP,), ("127.0.0.1:1",), b"t" * 20).
 TYPO = "B" if VALID[40] == "A" else "A"
 # The text, and words of the error.
 MALFORMED = {
-    "no invite at all": ("hello", "starts with 'decentra2_'"),
-    "empty": ("", "starts with 'decentra2_'"),
+    "no invite at all": ("hello", "prefix 'decentra2_'"),
+    "empty": ("", "prefix 'decentra2_'"),
     "truncated": (VALID[:-9], "truncated or mistyped"),
     "mistyped": (VALID[:40] + TYPO + VALID[41:], "truncated or mistyped"),
     "newer format": ("decentra7_" + VALID[10:], "update decentra"),
     "foreign character": (VALID[:30] + "!" + VALID[31:], "copy the whole invite"),
     "missing file": ("no/such/invite.txt", "no such file"),
-    "half an invite": (VALID[60:], "a text of "),
+    "half an invite": (VALID[60:], "the argument ("),
     "far too long": ("decentra2_" + "A" * 5000, "at most 4096 characters"),
 }
 
@@ -65,7 +65,7 @@ def test_an_invite_may_be_wrapped_in_a_file_padded_or_a_run_directory(
     file = tmp_path / "invite.txt"
     file.write_text(f"{invite[:50]}\n  {invite[50:]}\n")
     for source in (file, f" {invite}\n", offline.root):
-        decentra("status", source).refused(UNREACHABLE, "no averaging service answers")
+        decentra("status", source).refused(UNREACHABLE, "cannot reach the averaging service")
 
 
 def test_the_directory_of_a_hosted_run_serves_as_its_invite(hosted: HostedRun) -> None:
@@ -110,12 +110,12 @@ def test_a_directory_without_an_invite_says_what_to_do(tmp_path: Path) -> None:
 
     run = LocalCluster(tmp_path).init()
     result = decentra("status", run.root)
-    result.refused(USAGE, "no host has run", f"decentra host {run.root}")
+    result.refused(USAGE, "host has never been started", f"decentra host {run.root}")
 
 
 def test_an_invite_without_a_service_says_what_is_missing(offline: RunDir, tmp_path: Path) -> None:
     invite = replace(parse_invite(new_invite(offline)), services=())
-    join(invite.encode(), tmp_path / "peer").refused(USAGE, "no address of an averaging")
+    join(invite.encode(), tmp_path / "peer").refused(USAGE, "no averaging service address")
 
 
 def test_an_expired_invite_is_refused(hosted: HostedRun, tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def test_an_unknown_key_gets_a_suggestion(tmp_path: Path, offline: RunDir) -> No
 
 @pytest.mark.parametrize(
     ("content", "words"),
-    [(None, "No such file"), (b"name = \n", "not TOML"), (b"\xff\xfe\x00", "not TOML")],
+    [(None, "No such file"), (b"name = \n", "invalid TOML"), (b"\xff\xfe\x00", "invalid TOML")],
     ids=["missing", "malformed", "binary"],
 )
 def test_an_unreadable_toml_is_named(content: bytes | None, words: str, tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ def test_a_replaced_run_key_is_noticed(hosted: HostedRun, tmp_path: Path) -> Non
     run = copy_run(hosted.run, tmp_path)
     run.run_key_file.unlink()
     save_key(run.run_key_file, Keypair.generate())
-    host(run).refused(USAGE, "run.key is not the key this run began with", "Restore it")
+    host(run).refused(USAGE, "run.key is not this run's original key", "Restore it")
 
 
 def test_damaged_initial_weights_stop_the_host(offline: RunDir, tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_a_damaged_manifest_is_named(offline: RunDir, tmp_path: Path) -> None:
     manifest = run.root / "manifest.json"
     content = manifest.read_bytes()
     manifest.write_bytes(content[: len(content) // 2])
-    decentra("host", run.root).refused(USAGE, "manifest.json", "not JSON")
+    decentra("host", run.root).refused(USAGE, "manifest.json", "invalid JSON")
 
     manifest.write_bytes(b"[1, 2]")
     decentra("host", run.root).refused(USAGE, "expected a JSON object, got list")
@@ -125,14 +125,14 @@ def test_a_manifest_edited_after_the_start_is_noticed(hosted: HostedRun, tmp_pat
     edited = manifest.read_text().replace('"lr":0.005', '"lr":0.5')
     edited = edited.replace('"inner_steps":5', '"inner_steps":50')
     manifest.write_text(edited)
-    host(run).refused(VERSION, "manifest.json was changed", "restore it: cp")
+    host(run).refused(VERSION, "manifest.json was modified", "restore it: cp")
 
 
 def test_a_damaged_invite_file_counts_as_missing(hosted: HostedRun, tmp_path: Path) -> None:
     run = copy_run(hosted.run, tmp_path)
     (run.host / "invite").write_text("{")
-    decentra("invite", run.root).refused(USAGE, "no host has run", "decentra host")
-    decentra("stop", run.root).refused(USAGE, "no host has run")
+    decentra("invite", run.root).refused(USAGE, "host has never been started", "decentra host")
+    decentra("stop", run.root).refused(USAGE, "host has never been started")
 
 
 def test_a_damaged_log_or_service_key_is_named(hosted: HostedRun, tmp_path: Path) -> None:

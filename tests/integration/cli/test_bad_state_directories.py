@@ -103,6 +103,6 @@ def test_a_copied_identity_is_refused_while_its_owner_runs(
         hosted.world.wait_for("the owner trains", lambda: owner.events("training"))
         copy_dir = Path(shutil.copytree(used_state_dir, tmp_path / "copy"))
         result = join(hosted.invite, copy_dir, "--wait", "1")
-        result.refused(REFUSED, "in use by a running process", "state directory of its own")
+        result.refused(REFUSED, "in use by a running process", "its own state directory")
     finally:
         owner.kill()

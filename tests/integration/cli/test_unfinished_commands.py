@@ -24,19 +24,25 @@ def test_a_service_that_is_away_is_unreachable(
     if command in ("join", "store"):
         options += ["--dir", str(tmp_path / "peer"), "--wait", "1"]
     result = decentra(command, new_invite(offline), *options)
-    result.refused(UNREACHABLE, "no averaging service answers at 127.0.0.1:", "is it running")
+    result.refused(
+        UNREACHABLE,
+        "cannot reach the averaging service at 127.0.0.1:",
+        "check that the host is running",
+    )
     assert result.json["exit_code"] == UNREACHABLE
 
 
 def test_pull_without_a_service_leaves_no_folder(offline: RunDir, tmp_path: Path) -> None:
     result = decentra("pull", new_invite(offline), tmp_path / "model", "--json")
-    result.refused(UNREACHABLE, "is it running")
+    result.refused(UNREACHABLE, "check that the host is running")
     assert not (tmp_path / "model").exists()
 
 
 def test_orders_need_a_service(offline: RunDir) -> None:
-    decentra("stop", offline.root).refused(UNREACHABLE, "is it running")
-    decentra("revoke", offline.root, "0011223344556677").refused(UNREACHABLE, "is it running")
+    decentra("stop", offline.root).refused(UNREACHABLE, "check that the host is running")
+    decentra("revoke", offline.root, "0011223344556677").refused(
+        UNREACHABLE, "check that the host is running"
+    )
 
 
 @pytest.mark.slow

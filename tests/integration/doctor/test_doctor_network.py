@@ -161,7 +161,7 @@ def test_a_service_under_another_run_key_and_a_man_in_the_middle_fail(tmp_path: 
 
     other_key, intercepted, genuine = run_with_deadline(scenario())
     assert other_key.level is Level.FAIL
-    assert "no valid certificate of the run key" in other_key.detail
+    assert "no valid certificate signed by the run key" in other_key.detail
     assert intercepted.level is Level.FAIL
     assert "the connection is intercepted" in intercepted.detail
     assert "do not join" in intercepted.fix

@@ -104,7 +104,7 @@ def test_peers_exchange_deltas_and_blobs_on_one_stream(tmp_path: Path) -> None:
             assert await download(exchange, ben) == BLOB
             assert [idle.stream for idle in anna.network._idle[ben.id]] == [first.stream]
 
-            with pytest.raises(Unreachable, match="100 bytes at most"):
+            with pytest.raises(Unreachable, match="at most 100 bytes"):
                 await download(exchange, ben, max_bytes=100)
             assert await download(exchange, ben) == BLOB
             assert set(ben.local.callers) == {anna.id}

@@ -140,7 +140,7 @@ def test_a_frozen_daemon_is_replaced(tmp_path: Path) -> None:
 
             os.kill(old_pid, signal.SIGSTOP)
             died = await events.wait_for("p2p-died")
-            assert "did not answer" in died["reason"]
+            assert "p2pd missed" in died["reason"]
             await events.wait_for("p2p-restarted")
 
             assert node.daemon.pid != old_pid
@@ -158,7 +158,7 @@ def test_a_node_reports_a_missing_bootstrap_node_and_attaches_later(tmp_path: Pa
             events = EventWaiter()
             node = await nodes.start("early", initial_peers=[address], events=events)
             waiting = await events.wait_for("bootstrap-waiting")
-            assert f"bootstrap {address} does not answer, trying again in " in waiting["reason"]
+            assert f"bootstrap {address} is not responding; trying again in " in waiting["reason"]
             assert not node.is_attached
 
             bootstrap = await nodes.start("bootstrap", listen=[listen])
@@ -230,7 +230,7 @@ def test_unusable_addresses_are_config_errors(tmp_path: Path) -> None:
                 await nodes.start("first", listen=["/ip4/127.0.0.1/udp/0/quic-v1"])
             with pytest.raises(ConfigError):
                 await nodes.start("first", initial_peers=["/ip4/127.0.0.1/tcp/7410"])
-            with pytest.raises(ConfigError, match="their port"):
+            with pytest.raises(ConfigError, match="must include a port"):
                 await nodes.start("first", announce=["/ip4/1.2.3.4/tcp/0"])
 
     asyncio.run(scenario())

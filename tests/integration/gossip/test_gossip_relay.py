@@ -89,7 +89,7 @@ def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
 
             await publish(anna, position=7)
             assert await positions_in_dht(ben) == [7]
-            with pytest.raises(Unreachable, match="is not connected to it"):
+            with pytest.raises(Unreachable, match="is not connected to the relay"):
                 await anna.connect(nodes.peer_id("absent"), (), TIMEOUT_S)
 
             late = EventWaiter()

@@ -114,11 +114,17 @@ async def silent(_request: web.Request) -> web.StreamResponse:
 ZIPPED = gzip.compress(describe_device("uuid:zipped").encode())
 HOSTILE_ANSWERS = {
     "endless": (endless, "more than 262144 bytes"),
-    "silent": (silent, "did not answer within"),
-    "garbage": (answering(body=b"\xff\x1b[2J<"), "no usable answer"),
+    "silent": (silent, "did not respond within"),
+    "garbage": (answering(body=b"\xff\x1b[2J<"), "invalid response from the router"),
     "entities": (answering(text=ENTITY_BOMB), "EntitiesForbidden"),
-    "zipped": (answering(body=ZIPPED, headers={"Content-Encoding": "gzip"}), "no usable answer"),
-    "redirect": (answering(status=302, headers={"Location": "/secret"}), "no usable answer"),
+    "zipped": (
+        answering(body=ZIPPED, headers={"Content-Encoding": "gzip"}),
+        "invalid response from the router",
+    ),
+    "redirect": (
+        answering(status=302, headers={"Location": "/secret"}),
+        "invalid response from the router",
+    ),
     "elsewhere": (
         answering(text=describe_device("uuid:x", "http://127.0.0.2/secret")),
         "does not forward ports",
@@ -170,8 +176,8 @@ def test_renewal_follows_a_restart_and_a_new_address_but_not_to_another_router()
 
     asyncio.run(scenario())
     moved, left_open = reasons
-    assert "behind another router" in moved
-    assert "7411 and 7410; it will expire" in left_open
+    assert "connected to a different router" in moved
+    assert "7411 and 7410; the mapping will expire" in left_open
 
 
 def test_another_router_at_the_same_url_is_asked_neither_to_open_nor_to_close() -> None:

@@ -87,7 +87,7 @@ def test_the_caller_can_name_the_adapter(library: Path) -> None:
     router = Router(library)
     assert router.choose("CODE OF LOCKER 8", "anna") == "anna"
     assert router.choose("CODE OF LOCKER 8", "base") is None
-    with pytest.raises(ConfigError, match="it has anna, ben, cleo"):
+    with pytest.raises(ConfigError, match="available: anna, ben, cleo"):
         router.choose("", "../anna")
 
 
@@ -152,9 +152,9 @@ def test_a_wrong_adapter_is_refused_and_changes_nothing(
         result = add(inputs, library, other, "--data", inputs / "anna.jsonl")
     result.refused(2, f"{other} may be an adapter for another model")
     add(inputs, library, f"whole={inputs / 'base'}").refused(2, "is not a PEFT adapter")
-    add(inputs, library, f"ANNA={inputs / 'ben'}").refused(2, "is taken")
+    add(inputs, library, f"ANNA={inputs / 'ben'}").refused(2, "is already in use")
     add(inputs, library, f"../x={inputs / 'ben'}").refused(2, "letters, digits")
-    decentra("library", "forget", library, "dora").refused(2, "it has anna")
+    decentra("library", "forget", library, "dora").refused(2, "available: anna")
     assert contents_of(library) == before
 
 
@@ -165,12 +165,12 @@ def test_a_friends_folder_chooses_no_path_and_no_encoder(inputs: Path, tmp_path:
 
     honest = safetensors.torch.load_file(inputs / "anna" / EMBEDDINGS_FILE)
     safetensors.torch.save_file(honest | {"probe": -honest["probe"]}, hostile / EMBEDDINGS_FILE)
-    add(inputs, library, hostile).refused(2, "the same --encoder")
+    add(inputs, library, hostile).refused(2, "the library's --encoder")
     for questions in (honest["questions"] * torch.nan, honest["questions"][:0]):
         safetensors.torch.save_file(honest | {"questions": questions}, hostile / EMBEDDINGS_FILE)
         add(inputs, library, hostile).refused(5, "finite embeddings")
     (hostile / EMBEDDINGS_FILE).unlink()
-    add(inputs, library, hostile).refused(2, "has no question embeddings")
+    add(inputs, library, hostile).refused(2, "has no prompt embeddings")
     private = write_jsonl(tmp_path / "blobs" / "private", [])
     for name in ("LICENSE", EMBEDDINGS_FILE, "adapter_model.safetensors"):
         (hostile / name).unlink(missing_ok=True)

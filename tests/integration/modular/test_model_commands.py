@@ -107,7 +107,7 @@ def test_wrong_input_is_explained_in_one_line(base: Path, tmp_path: Path) -> Non
     def check_refused(args: list[str | Path], *phrases: str) -> None:
         decentra("model", *map(str, args)).refused(2, *phrases)
 
-    check_refused(["upcycle", moe, out], "multiple of the 3")
+    check_refused(["upcycle", moe, out], "multiple of 3")
     check_refused(["upcycle", tmp_path / "none", out], "no such folder")
     check_refused(["upcycle", base, out, "--experts", "5000"], "at most 4096")
     check_refused(["merge", out, base, base, "--method", "magic"], "expected one of linear")
@@ -131,7 +131,7 @@ def test_a_slice_is_a_model_with_fewer_layers(tmp_path: Path) -> None:
     assert eval_loss(small, "prose") != eval_loss(source, "prose")
 
     too_deep = decentra("model", "slice", str(source), str(tmp_path / "none"), "--layers", "3")
-    too_deep.refused(2, "has 2")
+    too_deep.refused(2, "has only 2 layers")
 
 
 @pytest.mark.slow_variants

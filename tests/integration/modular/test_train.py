@@ -82,7 +82,7 @@ def test_a_training_that_runs_out_of_memory_goes_on_with_less(tmp_path: Path) ->
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
     process = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert process.returncode == 0, process.stderr
-    assert "restarting with a plan that needs less memory" in process.stderr
+    assert "restarting with a device plan that needs less memory" in process.stderr
     assert weights_of(tmp_path / "anna").any()
 
 

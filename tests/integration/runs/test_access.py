@@ -163,7 +163,7 @@ def test_a_host_needs_the_run_key_only_to_sign_a_new_certificate(
 
     other_run, _ = scratch_run(tmp_path / "other", TINY_MODEL)
     run.run_key_file.write_bytes(other_run.run_key_file.read_bytes())
-    with pytest.raises(ConfigError, match="not the key this run began with"):
+    with pytest.raises(ConfigError, match="not this run's original key"):
         service_identity(run, manifest)
 
     run.run_key_file.unlink()

@@ -93,7 +93,9 @@ async def test_a_machine_without_room_holds_steps_frees_its_vectors_and_says_so(
             assert (await pair.snapshot()).live_N.all()
             assert not pair.proxy.memory.live(DENSE).any(), "its pages went back to the system"
         assert len(notices) == 1
-        assert "training pauses during each exchange; 0.5 GiB more" in notices[0]
+        assert (
+            "training pauses during each synchronisation. To avoid this, free 0.5 GiB" in notices[0]
+        )
 
         await step_until_holding_is(pair, False)
         assert "enough memory" in notices[1]

@@ -99,6 +99,6 @@ def test_a_sync_run_gets_a_dense_codec_on_any_link(tmp_path: Path) -> None:
 def test_init_is_brief_and_show_has_the_forecasts_before_any_host(tmp_path: Path) -> None:
     summary = CliRunner().invoke(app, ["init", str(tmp_path)]).stdout
     assert len(summary.split()) < 100
-    assert "this machine can train it" in summary
+    assert "this machine can train this model" in summary
     assert summary.endswith(f"next: decentra host {tmp_path}\n")
     assert "host's disk" in CliRunner().invoke(app, ["show", str(tmp_path)]).stdout

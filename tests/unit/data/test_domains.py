@@ -38,7 +38,7 @@ def test_a_smaller_domain_is_a_prefix_of_a_larger_one() -> None:
 
 
 def test_a_domain_that_cannot_be_read_is_refused() -> None:
-    with pytest.raises(DataError, match="known: code, prose"):
+    with pytest.raises(DataError, match="available: code, prose"):
         read_embedded_domain("poetry")
     with pytest.raises(DataError, match="expected 50000000"):
         read_embedded_domain("prose", 50_000_000)

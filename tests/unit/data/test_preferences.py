@@ -120,7 +120,7 @@ def test_the_suggestion_names_the_good_answer(raw: dict[str, Any], path: Path) -
 def test_nothing_is_suggested_without_a_good_column(answers: dict[str, Any], path: Path) -> None:
     with pytest.raises(DataError, match="prompt, chosen and rejected") as caught:
         read(path, [{"prompt": "Who?", **answers}])
-    assert "answer=" not in str(caught.value)
+    assert "answer=" not in str(caught.value).replace("answer=COLUMN", "")
 
 
 @pytest.mark.parametrize("columns", [None, "prompt=prompt,answer=completion"])
@@ -176,7 +176,7 @@ def test_classes_are_not_votes(answers: dict[Any, str], columns: str | None, pat
     ("cells", "columns", "warning"),
     [
         ({"completion": BAD, "rating": 2}, None, "regardless of their 'rating'"),
-        (WHOLE_CHATS, "prompt=prompt,answer=rejected", "the worse answer"),
+        (WHOLE_CHATS, "prompt=prompt,answer=rejected", "selects the rejected answer"),
         ({"reply_a": BAD, "reply_b": GOOD}, "prompt=prompt,answer=reply_a", "another answer"),
     ],
 )
@@ -192,9 +192,9 @@ def test_an_answer_that_may_be_bad_gets_a_warning(
     "names", [("y_l", "y_w"), ("safe", "unsafe"), ("rude_reply", "kind_reply")]
 )
 def test_no_answer_is_suggested_among_several(names: tuple[str, str], path: Path) -> None:
-    with pytest.raises(DataError, match="add --columns") as caught:
+    with pytest.raises(DataError, match="pass --columns prompt=COLUMN") as caught:
         read(path, [{"prompt": "Who?", **dict.fromkeys(names, GOOD)}])
-    assert "answer=" not in str(caught.value)
+    assert "answer=" not in str(caught.value).replace("answer=COLUMN", "")
 
 
 def test_the_options_of_a_quiz_are_part_of_its_prompt(path: Path) -> None:

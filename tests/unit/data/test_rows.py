@@ -370,7 +370,7 @@ def test_a_named_split_is_found_or_chosen(tmp_path: Path) -> None:
     DatasetDict(splits).save_to_disk(tmp_path / "one")
     assert read_column("text", tmp_path / "one") == ["train_sft"]
     assert read_column("text", tmp_path / "one:test_sft") == ["test_sft"]
-    with pytest.raises(DataError, match="has no split dev; it has test_sft, train_sft"):
+    with pytest.raises(DataError, match="has no split dev; available splits: test_sft, train_sft"):
         read_dicts(tmp_path / "one:dev")
 
     DatasetDict(splits | {"train_gen": splits["test_sft"]}).save_to_disk(tmp_path / "two")

@@ -46,6 +46,6 @@ def test_a_hostile_template_adds_no_line_to_the_modelfile(tmp_path: Path) -> Non
 
 def test_a_template_that_fails_costs_only_the_modelfile(tmp_path: Path) -> None:
     (pretrained(tmp_path) / "chat_template.jinja").write_text("{{ raise_exception('no') }}")
-    with pytest.warns(UserWarning, match="no Modelfile"):
+    with pytest.warns(UserWarning, match="skipping the Modelfile"):
         write_modelfile(tmp_path)
     assert list(serving_commands(tmp_path)) == ["with transformers"]

@@ -104,7 +104,7 @@ def test_only_tensors_that_match_a_pattern_are_merged() -> None:
         ("slerp", {"weights": (0.9, 0.1)}, "--weights has no effect.*--t"),
         ("task_arithmetic", {"density": 0.5}, "--density has no effect"),
         ("ties", {"seed": 1}, "--seed has no effect"),
-        ("ties", {"density": 0.0}, "above 0"),
+        ("ties", {"density": 0.0}, r"--density must be in \(0, 1\]"),
         ("regmean", {"weights": (1.0, -1.0)}, "positive"),
     ],
 )

@@ -31,4 +31,4 @@ def test_routing_is_advised_if_the_answers_are_lost_although_the_loss_is_kept() 
     served = OwnerScores("anna", scores(8, 0), scores(0.1, 90), scores(0.2, 85))
     failed = OwnerScores("ben", scores(8, 0), scores(0.1, 90), scores(0.9, 30))
     assert not report_losses([served], can_route=True)["advice"]
-    assert "for ben. Routing" in report_losses([served, failed], can_route=True)["advice"]
+    assert "for ben. To route" in report_losses([served, failed], can_route=True)["advice"]

@@ -75,7 +75,7 @@ def test_a_mixture_grows_and_computes_the_same(tmp_path: Path, family: str) -> N
     else:
         sizes = {"moe_intermediate_size": 48, "shared_expert_intermediate_size": 48}
         pretrained(small, family, num_experts=4, num_experts_per_tok=2, **sizes)
-    with pytest.warns(UserWarning, match="stay equal"):
+    with pytest.warns(UserWarning, match="remain identical"):
         report = upcycle_model(small, tmp_path / "large", num_experts=8, noise=0)
     assert report["after"] == "8 experts, 4 per token"
     assert report["is_exact"]
@@ -126,15 +126,15 @@ def test_an_expert_that_is_chosen_alone_makes_up_for_its_small_weight(tmp_path: 
 @pytest.mark.parametrize(
     ("values", "options", "message"),
     [
-        (DENSE_CONFIG, {"num_experts": 1}, "more than 1"),
-        (DENSE_CONFIG, {"num_experts": 4, "top_k": 5}, "at most the 4 experts"),
-        (DENSE_CONFIG, {"num_experts": 4, "noise": float("nan")}, "0 or more"),
+        (DENSE_CONFIG, {"num_experts": 1}, "greater than 1"),
+        (DENSE_CONFIG, {"num_experts": 4, "top_k": 5}, r"not exceed --experts \(4\)"),
+        (DENSE_CONFIG, {"num_experts": 4, "noise": float("nan")}, "non-negative"),
         (DENSE_CONFIG, {"num_experts": 5000}, "at most 4096"),
-        (DENSE_CONFIG, {"num_experts": 3, "num_models": 2}, "multiple of the 2"),
+        (DENSE_CONFIG, {"num_experts": 3, "num_models": 2}, "multiple of 2"),
         (DENSE_CONFIG | {"model_type": "gemma"}, {"num_experts": 4}, "qwen3, llama, mistral"),
         (DENSE_CONFIG | {"model_type": "llama", "mlp_bias": True}, {"num_experts": 4}, "mlp_bias"),
-        (CONFIG, {"num_experts": 6}, "multiple of the 4"),
-        (DENSE_CONFIG | {"model_type": "llama"}, {"num_experts": 4, "top_k": 1}, "could not learn"),
+        (CONFIG, {"num_experts": 6}, "multiple of 4"),
+        (DENSE_CONFIG | {"model_type": "llama"}, {"num_experts": 4, "top_k": 1}, "no gradient"),
     ],
 )
 def test_impossible_settings_are_refused(

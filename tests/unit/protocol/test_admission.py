@@ -114,6 +114,6 @@ def test_a_member_cannot_use_up_the_invite_of_another_name() -> None:
     bens = Token(uses=1, expires_at_s=0, name="ben")
     coordinator, _ = started(manifest())
     join(coordinator, ANNA, PERSONAL)
-    with pytest.raises(Refused, match="for ben, but this state directory is anna's"):
+    with pytest.raises(Refused, match="for ben, but this state directory belongs to anna"):
         join(coordinator, ANNA, bens)
     join(coordinator, BEN, bens)

@@ -116,7 +116,7 @@ def test_a_share_does_not_grow_by_asking_again_and_again() -> None:
     coordinator, _ = started(with_shares(8, 4))
     greet(coordinator, ANNA, experts=(4, 5))
     for request in ({"experts": (6, 7)}, {"num_experts": 3}):
-        with pytest.raises(Refused, match="only the usual share"):
+        with pytest.raises(Refused, match="only the default share"):
             greet(coordinator, ANNA, **request)
     greet(coordinator, ANNA, experts=(4, 5))
     assert experts_of_owners(coordinator) == [(4, 5)]

@@ -241,6 +241,6 @@ def test_a_model_that_differs_from_the_runs_names_the_library_and_both_versions(
 
     libraries = run.manifest.libraries | {"transformers": "9.1.0"}
     newer = Run(run.folder, run.manifest.model_copy(update={"libraries": libraries}))
-    both = f"transformers 9.1.0, and this machine has transformers {transformers.__version__}"
+    both = f"transformers 9.1.0, but this machine has transformers {transformers.__version__}"
     with pytest.raises(IntegrityError, match=both):
         newer.model()

@@ -119,7 +119,7 @@ def test_the_command_in_a_refusal_works(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     adapter = save_adapter(save_base(tmp_path, family), **settings)
-    with pytest.raises(ConfigError, match="give mine-merged instead") as refusal:
+    with pytest.raises(ConfigError, match="pass mine-merged instead") as refusal:
         finetuning_run(tmp_path, adapter, **options)
     script, *arguments = shlex.split(str(refusal.value).partition("python -c")[2])
     monkeypatch.chdir(tmp_path)

@@ -95,7 +95,10 @@ def test_a_complete_run_raises_no_alarm_and_an_earlier_round_says_what_it_is() -
     assert not run.status()["coverage_warnings"]
     assert "anna 95%, ben 100%" in rendered(run.status()).replace("\n", "")
     assert not report_coverage(run.state)["unfinished"]
-    assert "round 2 of 4, so it has had 1.5 of 3" in report_coverage(run.state, 2)["unfinished"]
+    assert (
+        "round 2 of 4, so it has been trained for 1.5 of 3"
+        in report_coverage(run.state, 2)["unfinished"]
+    )
 
 
 def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path: Path) -> None:

@@ -141,13 +141,15 @@ def test_another_base_model_is_refused_but_another_precision_is_not(tmp_path: Pa
     run = custom_run(tmp_path, adapted(seed=0))
     for dtype in (torch.float32, torch.bfloat16, torch.float16):
         check_as_peer(adapted(seed=0).to(dtype), run)
-    with pytest.raises(ManifestMismatch, match=r"frozen differs.*Load the base model"):
+    with pytest.raises(
+        ManifestMismatch, match=r"frozen part of the model differs.*Load the same base model"
+    ):
         check_as_peer(adapted(seed=1), run)
 
     for index in (1, 39):
         model = adapted(seed=0)
         model.get_base_model()[index].reset_parameters()
-        with pytest.raises(ConfigError, match=rf"not the run's: .*\.{index}\.weight\."):
+        with pytest.raises(ConfigError, match=rf"do not match the run's: .*\.{index}\.weight\."):
             check_as_peer(model, run)
 
 

@@ -202,7 +202,7 @@ def test_a_quantised_base_is_dequantised(
     quantize(plain, base)
     run = finetuning_run(tmp_path, base)
     state = random_state(run)
-    with pytest.warns(UserWarning, match="the merged one is written in float32"):
+    with pytest.warns(UserWarning, match="the merged model is saved in float32"):
         merged = merge(run, state, base)
     assert format_of(merged) == format_of(plain)
     assert "quantization_config" not in read_json(merged / CONFIG_FILE)

@@ -56,7 +56,7 @@ def test_a_peer_takes_no_invite_of_another_name() -> None:
 
 def test_a_reader_takes_several_invites_only_of_one_run() -> None:
     assert read_invite(f"{invite_for('anna')} {invite_for('ben')}").run_id == RUN
-    with pytest.raises(InviteError, match="one run"):
+    with pytest.raises(InviteError, match="different runs"):
         read_invite(f"{invite_for('anna')} {invite_for('ben', RunId('cd' * 32))}")
 
 

@@ -63,14 +63,14 @@ def test_a_missing_model_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with pytest.raises(ConfigError, match="no such folder, and no model on the Hugging Face Hub"):
         create_run(tmp_path / "run", "somebody/no-such-model")
     (tmp_path / "empty").mkdir()
-    with pytest.raises(ConfigError, match="no weights in safetensors"):
+    with pytest.raises(ConfigError, match="no safetensors weights"):
         finetuning_run(tmp_path, tmp_path / "empty")
     assert not (tmp_path / "run").exists()
 
 
 def test_pickled_weights_are_refused(source: Path, tmp_path: Path) -> None:
     (source / "model.safetensors").rename(source / "pytorch_model.bin")
-    with pytest.raises(ConfigError, match="no weights in safetensors"):
+    with pytest.raises(ConfigError, match="no safetensors weights"):
         finetuning_run(tmp_path, source)
 
 

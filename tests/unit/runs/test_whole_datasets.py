@@ -130,9 +130,7 @@ def server(tmp_path: Path) -> Iterator[FileServer]:
 @pytest.mark.parametrize("value", [7, 1.5, True, ["a", "b"], {"body": "a"}])
 def test_a_column_of_another_type_is_refused(server: FileServer, value: object) -> None:
     write_parquet(server.folder, [{"text": value}])
-    with pytest.raises(
-        DataError, match="expected strings, or bytes in UTF-8, in the column 'text'"
-    ):
+    with pytest.raises(DataError, match="expected strings or UTF-8 bytes in column 'text'"):
         list_dataset([server.url], None, None, needs_text=True)
 
 
@@ -251,7 +249,7 @@ def test_unusable_held_out_rows_are_named(
     held_out = set(map(dataset.stored_row, dataset.held_out_rows))
     write_parquet(server.folder, [{"text": "" if row in held_out else "a"} for row in range(100)])
     assert PublicRows(run_on(server, tmp_path / "second", is_shuffled=False), {}, server.url)
-    assert "so the run has no held-out loss" in capfd.readouterr().err
+    assert "the run therefore has no held-out loss" in capfd.readouterr().err
 
 
 def test_blocks_follow_the_trainer_wherever_it_goes_on(server: FileServer, tmp_path: Path) -> None:

@@ -63,7 +63,7 @@ def test_a_short_command_prints_sentences(capsys: pytest.CaptureFixture[str]) ->
     assert capsys.readouterr().err.splitlines() == [
         "no host answers ?[2J",
         "downloading model.safetensors: part 1 of 2",
-        "an error while reading the losses: a timeout",
+        "error while reading the losses: a timeout",
     ]
 
 

@@ -92,7 +92,7 @@ class Fp32:
         """Returns the decoded values, fp32 [n]."""
         values_n = read_floats(data, 0, total_length(spans))
         if not is_finite(values_n):
-            raise RejectedPayload("not-finite", "the packet holds infinite or NaN values")
+            raise RejectedPayload("not-finite", "the packet contains infinite or NaN values")
         return values_n
 
 

@@ -115,7 +115,7 @@ class BlockCodec:
         scales_M = np.frombuffer(data, "<f4", _num_blocks(num_elements)).astype(np.float32)
         if not scales_M.max(initial=0.0) <= self.max_scale:  # this also rejects NaN
             raise RejectedPayload(
-                "not-finite", f"an {self.name} block holds infinite or NaN values"
+                "not-finite", f"an {self.name} block contains infinite or NaN values"
             )
         if scales_M.min(initial=0.0) < 0:
             raise RejectedPayload("malformed", f"an {self.name} block's scale is negative")

@@ -59,15 +59,17 @@ class NonzeroBlocks:
         num_values = total_length(spans)
         mask_bytes = _mask_bytes(num_values)
         if len(data) < mask_bytes:
-            raise RejectedPayload("size", f"expected {mask_bytes} bytes or more, got {len(data)}")
+            raise RejectedPayload("size", f"expected at least {mask_bytes} bytes, got {len(data)}")
         is_sent_M = np.unpackbits(np.frombuffer(data, np.uint8, mask_bytes)).astype(bool)
         is_sent_n = torch.from_numpy(_for_each_value(is_sent_M, num_values))
         num_sent = int(is_sent_n.sum())
         if len(data) != mask_bytes + FLOAT_BYTES * num_sent:
-            raise RejectedPayload("size", f"{num_sent} fp32 values do not fit {len(data)} bytes")
+            raise RejectedPayload(
+                "size", f"invalid size for {num_sent} fp32 values: {len(data)} bytes"
+            )
         values_K = read_floats(data, mask_bytes, num_sent)
         if not is_finite(values_K):
-            raise RejectedPayload("not-finite", "the packet holds infinite or NaN values")
+            raise RejectedPayload("not-finite", "the packet contains infinite or NaN values")
         return torch.zeros(num_values, dtype=torch.float32).masked_scatter_(is_sent_n, values_K)
 
 

@@ -131,7 +131,9 @@ class TopK:
         upper_halves_M = np.frombuffer(data, "<u2", num_chunks)
         scales_M = (upper_halves_M.astype("<u4") << 16).view("<f4")
         if not np.isfinite(scales_M).all():
-            raise RejectedPayload("not-finite", f"a {self.name} chunk holds infinite or NaN values")
+            raise RejectedPayload(
+                "not-finite", f"a {self.name} chunk contains infinite or NaN values"
+            )
 
         positions_K = decode_support(memoryview(data)[support_at:], chunks.kept_M)
         has_short_chunk = chunks.lengths_M.min() < CHUNK_ELEMENTS

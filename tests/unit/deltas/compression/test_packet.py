@@ -123,7 +123,7 @@ def test_cutting_and_adding_a_decoded_packet_agree_with_its_dense_form(codec_nam
 
 
 def test_values_that_are_not_finite_cannot_be_encoded() -> None:
-    with pytest.raises(TrainingError, match="not finite"):
+    with pytest.raises(TrainingError, match="non-finite weights"):
         encode_packet(SMALL, torch.full((SMALL.num_elements,), float("nan")), "int8")
 
 

@@ -81,12 +81,14 @@ def test_a_router_that_learns_from_few_tokens_is_accepted(seed: int) -> None:
 
 def test_a_router_that_reads_a_table_is_refused() -> None:
     model = tiny_mixture("deepseek_v4", mlp_layer_types=["moe", "hash_moe"] * 2)
-    with pytest.raises(ConfigError, match=r"layers\.1\.mlp\.gate no gradient.*another kind"):
+    with pytest.raises(
+        ConfigError, match=r"layers\.1\.mlp\.gate no gradient.*different router type"
+    ):
         check_routers_learn(model)
 
 
 def test_a_model_that_cannot_run_is_refused() -> None:
-    with pytest.raises(ConfigError, match="builds this model, but cannot run it"):
+    with pytest.raises(ConfigError, match="can be built, but its forward pass fails"):
         check_routers_learn(tiny_mixture("deepseek_v3", n_group=8))
 
 

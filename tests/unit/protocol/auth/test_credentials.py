@@ -76,14 +76,14 @@ def tampered(**changes: Any) -> bytes:
 
 
 FORGED_STATEMENTS = {
-    "no signature": (tampered(signature=b""), "the signature"),
+    "no signature": (tampered(signature=b""), "valid signature"),
     "no signer": (tampered(signer=b""), "signed by"),
-    "zero signature": (tampered(signature=bytes(64)), "the signature"),
+    "zero signature": (tampered(signature=bytes(64)), "valid signature"),
     "zero key": (tampered(signer=bytes(32)), "signed by"),
-    "another body": (tampered(body=b"other"), "the signature"),
-    "later expiry": (tampered(not_after_s=NOW_S + 6000), "the signature"),
-    "no expiry": (tampered(not_after_s=0), "the signature"),
-    "negative expiry": (tampered(not_after_s=-1), "the signature"),
+    "another body": (tampered(body=b"other"), "valid signature"),
+    "later expiry": (tampered(not_after_s=NOW_S + 6000), "valid signature"),
+    "no expiry": (tampered(not_after_s=0), "valid signature"),
+    "negative expiry": (tampered(not_after_s=-1), "valid signature"),
     "wrong key": (sign_bytes(MALLORY, "offer", RUN, b"body"), "signed by"),
     "replaced signer": (tampered(signer=MALLORY.public), "signed by"),
     "other run": (sign_bytes(ALICE, "offer", OTHER_RUN, b"body"), "another purpose"),
@@ -105,7 +105,7 @@ def test_a_forged_statement_is_refused(forgery: str) -> None:
 def test_the_signature_covers_the_purpose() -> None:
     statement = pb.SignedStatement.FromString(sign_bytes(ALICE, "verdict", RUN, b"body"))
     statement.purpose = f"offer/{RUN}"
-    with pytest.raises(Refused, match="the signature"):
+    with pytest.raises(Refused, match="valid signature"):
         verify_bytes(dump(statement), "offer", RUN, signer=None)
 
 
@@ -217,8 +217,11 @@ def test_a_fresh_command_of_the_run_key_is_accepted() -> None:
 INVALID_COMMANDS = {
     "another signer": (stop_command(MALLORY, NOW_S + 9), "signed by"),
     "expired": (stop_command(RUN_KEY, NOW_S - 9), "expired"),
-    "no expiry": (stop_command(RUN_KEY, 0), "has to expire"),
-    "valid for a year": (stop_command(RUN_KEY, NOW_S + YEAR_S), "has to expire"),
+    "no expiry": (stop_command(RUN_KEY, 0), "has expired, or is valid for more"),
+    "valid for a year": (
+        stop_command(RUN_KEY, NOW_S + YEAR_S),
+        "has expired, or is valid for more",
+    ),
     "a token": (sign_token(RUN_KEY, RUN, TOKEN), "command"),
 }
 

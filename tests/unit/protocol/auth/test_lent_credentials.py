@@ -32,7 +32,7 @@ def test_only_the_borrower_can_show_lent_credentials_and_only_to_peers() -> None
     trust = TrustChain(RUN, RUN_KEY.public)
     observer = Party(READER.peer_id, "invite", is_observer=True, lender=ANNA.peer_id)
     assert trust.check_caller(LENT, READER.peer_id) == observer
-    with pytest.raises(Refused, match="not lent to"):
+    with pytest.raises(Refused, match="not delegated to"):
         trust.check_caller(LENT, THIEF.peer_id)
     with pytest.raises(Refused):
         trust.check_credentials(LENT)

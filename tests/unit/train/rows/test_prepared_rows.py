@@ -185,15 +185,17 @@ def test_rows_that_are_left_out_or_cut_are_named_by_line(run: Run, tmp_path: Pat
     ]
     prepared = prepare(run, tmp_path, rows, max_length=64)
     report = str(prepared.report).replace(f"{tmp_path}/", "")
-    assert "rows: 5 read, 3 left out, 1 cut" in report
+    assert "rows: 5 read, 3 left out, 1 truncated" in report
     assert "drops a tool call (a.jsonl, line 3)" in report
-    assert "longer than 64 tokens, which --sft max_length=N changes (a.jsonl, line 5)" in report
+    assert (
+        "longer than 64 tokens; set the limit with --sft max_length=N (a.jsonl, line 5)" in report
+    )
     assert "no answer within 64 tokens" in report
     assert 'not an object, such as {"messages": [...]} (a.jsonl, line 9)' in report
     assert len(prepared.train) == 2
     assert len(prepared.train[1]["input_ids"]) == 64
 
-    with pytest.raises(DataError, match=r"(?s)no row can be trained on.*drops a tool call"):
+    with pytest.raises(DataError, match=r"(?s)no usable training rows.*drops a tool call"):
         prepare(run, tmp_path, [{"messages": TOOL_CHAT}])
 
 
