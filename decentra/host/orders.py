@@ -68,11 +68,11 @@ class Organiser:
         return await self._send("close", invite_id)
 
     async def excuse(self, names: Sequence[str]) -> str:
-        """Lets rounds continue without these peers, or without all absent peers by default."""
+        """Stops waiting for the named peers, or for every absent peer if `names` is empty."""
         return await self._send("excuse", "/".join(names))
 
     async def allow(self, name: str) -> str:
-        """Exempts a peer's deltas from being clipped relative to the other peers' deltas."""
+        """Disables outlier clipping for a peer's deltas."""
         return await self._send("allow", name)
 
     async def stop(self, reason: str) -> str:
@@ -89,7 +89,7 @@ class Organiser:
         A stage is a phase of a run with its own training budget, learning rate and dataset.
 
         Raises:
-            ConfigError: `plan` raised this error, or the stage is too large.
+            ConfigError: `plan` raised this error, or the serialised stage is too large.
         """
         answer = (await self._send("snapshot", "")).encode()
         state = RunState(self._run.manifest())
@@ -103,8 +103,8 @@ class Organiser:
         """Returns the target weights of a rollback and a description of the discarded work.
 
         Args:
-            target: The round to roll back to, or the peer whose deltas should be discarded. The
-                full log is downloaded only if a peer is given.
+            target: The round to roll back to, or a peer. For a peer, the full log is downloaded,
+                and the whole run returns to a round before that peer's first delta.
             lr_factor: The new learning rate multiplier. None leaves it unchanged.
         """
         from decentra.runs.reading.reader import open_reader
@@ -154,8 +154,8 @@ class _OfflineOrganiser(Organiser):
         if kind in _DATA_ORDERS:
             return answer
         return (
-            f"{answer}. Start its host as before: decentra host RUN_DIR. Only this folder's log "
-            "has changed; if the run has moved to another host, repeat the command with --service"
+            f"{answer}. No host is running here, so start one with: decentra host RUN_DIR. "
+            "If the run has moved to another machine, repeat this command with --service"
         )
 
 

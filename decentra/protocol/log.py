@@ -5,8 +5,8 @@ plus the updates that entry n references. An encoded entry consists of its numbe
 previous entry, its tag, and its fields as canonical JSON, separated by spaces. The latest hash
 therefore authenticates the whole log. A `Snapshot` entry summarises all earlier entries.
 
-The host process contains two components: the coordinator service (the "service"), a gRPC server
-that writes the run log, and a storage peer (the "host peer"), which stores and serves the weights.
+The host process has two components. The averaging service (or "service") is a gRPC server that
+coordinates the run and writes its log. The host peer stores and serves the weights.
 
 In a synchronous run, each round waits for a fixed set of trainers. In an asynchronous run, trainers
 send deltas at their own pace.

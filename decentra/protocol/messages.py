@@ -1,12 +1,12 @@
-"""The messages that peers exchange with the coordinator service.
+"""The messages that peers exchange with the averaging service.
 
-The host process contains two components: the coordinator service (the "service"), a gRPC server
-that writes the run log, and a storage peer (the "host peer"), which stores and serves the weights.
+The host process has two components. The averaging service (or "service") is a gRPC server that
+coordinates the run and writes its log. The host peer stores and serves the weights.
 
 Peers report their own state. The service sends each log entry once and in order, along with the
-latest `Plan` (who aggregates and who sends deltas) and `SwarmView` (the status of all peers). These
-two messages describe the current state instead of giving commands, so the latest ones are enough to
-recover from a lost message or a restart.
+latest `Plan` (who aggregates and who sends deltas) and `SwarmView` (the status of all peers). Both
+are declarative, so a peer needs only the latest of each to recover from a lost message or a
+restart.
 
 In a synchronous run, each round waits for a fixed set of trainers. In an asynchronous run, trainers
 send deltas at their own pace.
@@ -60,7 +60,7 @@ NO_CHANGE = Magnitude()
 
 
 class Role(StrEnum):
-    """A peer's role. Trainers train, storage peers store and serve data, and observers read."""
+    """A peer's role: it trains, stores and serves the weights, or has read-only access."""
 
     TRAINER = "trainer"
     STORAGE = "storage"
@@ -89,7 +89,7 @@ class Term:
 
     Attributes:
         generation: A number that increases with each failover to a new host machine.
-        service_key: The service's public key in hex. It orders terms of the same generation.
+        service_key: The service's public key in hex. It breaks ties within a generation.
         start: A number that increases each time the service starts.
         id: A random label, so that two services restored from the same backup have different terms.
     """
@@ -161,7 +161,7 @@ class DataSize:
     num_steps: Count
 
     def steps_of(self, number: int, num_slices: int) -> range:
-        """Returns the local steps of round `number` in a run of `num_slices` rounds.
+        """Returns the local steps of one round, in a run with `num_slices` rounds.
 
         Rounds are numbered from 1, and steps from 0.
         """
@@ -205,9 +205,8 @@ class Hello:
         addresses: The sender's network addresses.
         position: The term, number and hash of the latest log entry that the peer has received.
         revoked: The IDs of revoked peers and invites, according to the sender's copy of the log.
-        experts: The indices of the MoE experts that the peer asks to train, if it requires specific
-            ones.
-        num_experts: The number of experts that the peer asks to train, if it has a preference.
+        experts: The indices of the MoE experts that the user selected for this peer, if any.
+        num_experts: The number of experts that the user requested for this peer, if any.
         max_held_experts: The maximum number of experts that fit in the peer's memory, if known.
         has_open_port: Whether the peer accepts incoming connections and has no upload limit.
         has_weights: Whether the peer has any version of the run's weights.
@@ -257,7 +256,7 @@ class UpdateReport:
 
     Attributes:
         fragment: The ID of the updated fragment.
-        start: The number of the log entry that produced the weights to which the update applies.
+        start: The base version of the update, as the number of the log entry that produced it.
         reducer: The peer that computed the update.
         update: The digest of the update's packet.
         num_bytes: The size of the update's packet.
@@ -320,9 +319,9 @@ class Counters:
         is_non_finite: Whether the peer has paused because its steps keep producing NaN or infinite
             values.
         is_disk_full: Whether the peer has no disk space left for updates.
-        rescued_round: The round of the peer's latest backup of lost weights, if any. If the service
-            loses rounds, for example in a restore from an old backup, the peer saves its newer
-            weights before it reloads the global model.
+        rescued_round: The round of the peer's latest rescued checkpoint, if any. A host that was
+            restored from an old backup lacks the newest rounds. In that case, the peer saves its
+            newer weights as a checkpoint before it reloads the global model.
     """
 
     num_steps: Count = 0
@@ -348,7 +347,7 @@ class Counters:
     rescued_round: Count | None = None
 
     def without_losses(self) -> Counters:
-        """Returns a copy without the metrics that were measured on trained weights."""
+        """Returns a copy without the losses and other metrics that depend on the weights."""
         return replace(
             self,
             loss=None,
@@ -403,7 +402,7 @@ class Heartbeat:
 class Goodbye:
     """Announces that a peer is leaving, so that the service need not wait for a timeout.
 
-    If the run reassigns experts (see `Share`), the peer's experts are reassigned immediately.
+    The peer's experts are reassigned immediately, unless it owns them (see `Share`).
 
     Attributes:
         reason: A human-readable explanation.
@@ -501,7 +500,7 @@ class Share:
 
 @dataclass(frozen=True, slots=True)
 class ClockView:
-    """The run's progress, and the peers that it is waiting for. See `clock`.
+    """The run's progress, and the peers that it is waiting for.
 
     Attributes:
         progress: The fraction of the run's budget (in rounds or tokens) that has been used; None if
@@ -541,8 +540,7 @@ class SwarmView:
         is_over: Whether the run has ended.
         reason: The reason why the run is ending.
         host: The ID of the host peer. Every peer can connect to it.
-        resumed: The round and token counts when the organiser last resumed the run after it had
-            ended.
+        resumed: The round and token counts at the time of the latest `decentra resume`.
         clock: The run's progress.
     """
 

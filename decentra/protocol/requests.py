@@ -1,7 +1,7 @@
 """Requests that transfer weights, deltas, updates and log entries.
 
-The host process contains two components: the coordinator service (the "service"), a gRPC server
-that writes the run log, and a storage peer (the "host peer"), which stores and serves the weights.
+The host process has two components. The averaging service (or "service") is a gRPC server that
+coordinates the run and writes its log. The host peer stores and serves the weights.
 Requests to the host process are sent over gRPC, and requests between peers over libp2p.
 
 A request is a single message. An upload request is followed by the packets that it announces. The
@@ -38,8 +38,8 @@ class GetBlob:
 
     Attributes:
         digest: The digest of the whole blob.
-        fragment: The fragment that the blob belongs to, if any. The responding peer needs it to
-            serve weights, which it computes on demand.
+        fragment: The fragment that the blob belongs to, if any. Required for weights, which the
+            responding peer reconstructs on demand from the fragment's stored updates.
         offset: The byte offset to start from, for resuming an interrupted download.
         entry: The number of the log entry that references the blob, or 0. If it is set and the
             responding peer is still downloading the blob, the response is delayed instead of
@@ -129,7 +129,7 @@ class PutUpdates:
 
 @dataclass(frozen=True, slots=True)
 class PutLog:
-    """Uploads signed log entries that the service is missing, for example after a restore.
+    """Uploads signed log entries that the service lacks, such as after a restore from backup.
 
     `sizes` lists the length in bytes of each entry that follows.
     """
@@ -141,7 +141,7 @@ class PutLog:
 
 PeerRequest = GetBlob | GetLog | GetSwarm | PutDeltas | PutUpdates
 
-ReadPacket = Callable[[int], Awaitable[bytes]]  # takes a size that the caller has validated
+ReadPacket = Callable[[int], Awaitable[bytes]]  # reads n bytes; the caller validates n
 SendChunk = Callable[[Buffer], Awaitable[None]]
 TakeChunk = Callable[[bytes], None]
 

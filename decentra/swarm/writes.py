@@ -1,9 +1,10 @@
 """Detects modifications of the weights outside of training steps.
 
-`Swarm` sends changes of the shared tensors (those averaged across peers) to the run as training
-progress. Loading a checkpoint during training would therefore undo the other peers' work, and
-changes after the last step would be lost. This module lets `Swarm` report both mistakes. It never
-modifies the weights.
+`Swarm` includes every change of a shared tensor (one that is averaged across peers) in the peer's
+next delta. This module detects two mistakes, but never modifies the weights:
+
+- Loading a checkpoint during training, which would undo the other peers' updates.
+- Modifying the weights after the final step, when no further delta is sent.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from decentra.models.sharing.changes import ChangeWatch, some_of_each_row
 from decentra.models.sharing.shared import SharedTensor
 from decentra.swarm.hooks import hidden_hooks
 
-# After every step, this many parameters are sampled, with this many values from each.
+# The size of the sample that is taken after each step: parameters, and values per parameter.
 NUM_SAMPLED_PARAMETERS = 4
 NUM_SAMPLED_VALUES = 64
 
@@ -38,7 +39,7 @@ class WriteWatch:
         shared: The model's shared tensors.
 
     Attributes:
-        sample: A sample of the weights, taken after the last step or exchange.
+        sample: A sample of the weights, taken after the latest step or synchronisation.
     """
 
     def __init__(self, shared: Mapping[str, SharedTensor]) -> None:
@@ -52,7 +53,7 @@ class WriteWatch:
         self.sample = ChangeWatch(self._trained, some_of_each_row)
 
     def recording_loads(self, model: nn.Module) -> AbstractContextManager[None]:
-        """Returns a context in which loads into trainable shared parameters are recorded."""
+        """Returns a context that records `load_state_dict` calls on trainable shared weights."""
         names = {id(entry.tensor): name for name, entry in self._shared.items()}
         handles = []
         module: Any
@@ -73,13 +74,13 @@ class WriteWatch:
             names = describe_names(sorted(self._loaded), self._shared)
             raise ConfigError(
                 f"load_state_dict overwrote {names} during training, which would undo the "
-                "other peers' updates. Load a checkpoint before or after the with block, and "
-                "evaluate averaged weights in copy.deepcopy(model). If the write is part of "
-                "training, as for a target network, use parameter.data.copy_(values)"
+                "other peers' updates. Load checkpoints before or after the with block. To "
+                "evaluate other weights, such as an EMA, load them into copy.deepcopy(model). To "
+                "update a target network, use parameter.data.copy_(values)"
             )
 
     def sample_after_step(self, *, is_last: bool) -> None:
-        """Samples a few parameters, or all dense tensors and buffers after the run's last step.
+        """Samples a few parameters, or all non-expert tensors after the run's final step.
 
         The run's final weights overwrite any change made after the last step. The larger sample
         makes it more likely that such a change is detected and reported.
@@ -93,7 +94,10 @@ class WriteWatch:
 
 
 def _parameters_loaded_by(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
-    """Yields the parameters of a module and its TorchScript children, which cannot have hooks."""
+    """Yields the parameters that a module's load hook must cover.
+
+    TorchScript modules do not support hooks, so their parent covers their parameters.
+    """
     if isinstance(module, torch.jit.ScriptModule):
         return
     yield from module.named_parameters(recurse=False)

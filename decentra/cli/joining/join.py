@@ -132,7 +132,7 @@ AttachOpt = Annotated[
 
 
 OPTION_GROUPS = {
-    "Usual options": "--data --columns --name --eval-data --max-steps",
+    "Common options": "--data --columns --name --eval-data --max-steps",
     "This machine": "--device --bits --num-experts --experts --sft",
     "Several GPUs": "--ranks --strategy --max-restarts",
     "Network": "--up --through-host --outbound-only --listen --announce --wait",

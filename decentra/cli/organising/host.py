@@ -30,7 +30,7 @@ SERVICE_PORT = 7411
 
 
 OPTION_GROUPS = {
-    "Usual options": "--invite --uses --address --via",
+    "Common options": "--invite --uses --address --via",
     "Network": "--no-upnp --listen --service-port --bootstrap-port --page-port",
 }
 
@@ -49,8 +49,8 @@ def host(
         str | None,
         typer.Option(
             metavar="ADDRESS",
-            help="host through this relay, without an open port; 'decentra bootstrap' prints the "
-            "address",
+            help="accept connections through this relay instead of an open port; "
+            "'decentra bootstrap' starts a relay and prints its address",
         ),
     ] = None,
     no_upnp: Annotated[
@@ -63,18 +63,20 @@ def host(
     ] = False,
     bootstrap_port: Annotated[
         int,
-        typer.Option(min=0, max=MAX_PORT, help="port of the bootstrap node; 0: any"),
+        typer.Option(min=0, max=MAX_PORT, help="port of the bootstrap node; 0 picks a free port"),
     ] = BOOTSTRAP_PORT,
     service_port: Annotated[
         int,
-        typer.Option(min=0, max=MAX_PORT, help="port of the averaging service; 0: any"),
+        typer.Option(
+            min=0, max=MAX_PORT, help="port of the averaging service; 0 picks a free port"
+        ),
     ] = SERVICE_PORT,
     page_port: Annotated[
         int | None,
         typer.Option(
             min=0,
             max=MAX_PORT,
-            help="port of the web page; 0: any; default: 7412, or any if that is in use",
+            help="port of the web page; 0 picks a free port; default: 7412 if it is free",
         ),
     ] = None,
     listen: Annotated[
@@ -95,7 +97,7 @@ def host(
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="replace the run's host, continuing from a peer's state directory; "
+            help="fail over to this machine, continuing from a peer's state directory; "
             "RUN_DIR needs only run.key",
         ),
     ] = None,
@@ -201,9 +203,7 @@ def _print_network(addresses: HostAddresses, manifest: Manifest, listen_host: st
         f"the host's uplink: {describe_host_uplink(manifest)}",
     ]
     if addresses.organiser_page_url:
-        lines.append(
-            f"organiser's page, with the invite (do not share): {addresses.organiser_page_url}"
-        )
+        lines.append(f"organiser's page (keep this URL private): {addresses.organiser_page_url}")
     if addresses.page_url:
         lines += _explain_page_port(addresses.page_url, listen_host)
     print("\n" + "\n".join(lines), flush=True)
@@ -250,14 +250,17 @@ def _print_as_text(
     if addresses.end_reason is not None:
         resume_command = shell_command("decentra", "resume", run_dir)
         paragraphs.append(
-            f"The run is over ({addresses.end_reason}), and the host only serves its model.\n"
+            f"The run is over ({addresses.end_reason}), but its model can still be downloaded.\n"
             f"To continue it, run {resume_command}; peers then join with the same invite."
         )
     elif not addresses.invites:
-        paragraphs.append("run.key was not found: run 'decentra invite' on the machine that has it")
+        paragraphs.append(
+            "This host cannot create invites, because run.key was not found. "
+            "Use 'decentra invite' on the machine that has the key."
+        )
     else:
         invite_command = shell_command("decentra", "invite", run_dir, "NAME")
-        advice = "An invite admits one peer."
+        advice = "Each invite can be used by one peer."
         if uses > 1:
             advice = f"This invite admits {uses} peers, and anyone who has it can join."
         paragraphs.append(f"{advice} To invite another peer: {invite_command}")

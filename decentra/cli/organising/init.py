@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 OPTION_GROUPS = {
-    "Usual options": "--model --peers --mode --epochs --rounds --upload",
+    "Common options": "--model --peers --mode --epochs --rounds --upload",
     "Fine-tuning": "--memorise --bits --full --lora-rank --lora-targets --chat-template --sft",
     "Pretraining from scratch": "--config --tokenizer --lr-decay --lr-floor",
     "Host hardware, for resource estimates": "--host-upload --host-cores",

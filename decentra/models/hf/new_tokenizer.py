@@ -86,10 +86,12 @@ def check_vocabulary(
     if num_tokens > vocab_size:
         raise ConfigError(
             f"the tokenizer has {num_tokens} tokens including EOS {tokenizer.eos_token!r:.40}, but "
-            f"the model has only {vocab_size}; pass --set model.config.vocab_size={num_tokens}"
+            f"the model's vocabulary size is {vocab_size}; "
+            f"pass --set model.config.vocab_size={num_tokens}"
         )
     if reads_bytes and vocab_size > MAX_BYTE_VOCAB:
         raise ConfigError(
-            f"the model has {vocab_size} tokens and no tokenizer. Pass --tokenizer, "
-            f"or --set model.config.vocab_size={num_tokens} to use byte-level tokens"
+            f"the model has a vocabulary of {vocab_size} tokens but no tokenizer. "
+            f"Pass --tokenizer, or --set model.config.vocab_size={num_tokens} to use "
+            "byte-level tokens"
         )

@@ -1,7 +1,7 @@
-"""The reducer task, which merges trainers' deltas into updates and sends these to the host.
+"""The reducer task, which aggregates deltas into updates and sends the updates to the host.
 
-`Inboxes` buffers the deltas, `merge` computes the updates, and the host validates each update
-before it is committed to the log.
+Incoming deltas are queued in `Inboxes`, and `merge` computes the updates. The host validates each
+update before it is committed to the log.
 
 Terms:
     fragment: A group of parameters that is synchronised as a unit.
@@ -40,13 +40,13 @@ from decentra.protocol.messages import UpdateReport
 from decentra.protocol.requests import GetBlob, PutUpdates
 from decentra.storage.files import BlobStore
 
-MAX_BATCH_ELEMENTS = 1 << 22  # fragments are merged together up to this size
-BATCHES_PER_THREAD = 3  # with fewer, threads would often sit idle at the end of a job
+MAX_BATCH_ELEMENTS = 1 << 22  # small fragments are batched up to this size
+BATCHES_PER_THREAD = 3  # several batches per thread balance the load
 
 
 @dataclass(frozen=True)
 class _Proposal:
-    """An update that awaits its commit, and the id of the host process that accepted it."""
+    """An update that the host process has received, but has not committed yet."""
 
     report: UpdateReport
     host_process: str
@@ -140,8 +140,8 @@ class Reducer:
             self._has_named_twins = True
             names = " and ".join(self._view.peer(peer).name or short(peer) for peer in twins)
             reason = (
-                f"{names} have sent identical deltas, so one of them is redundant. If they have "
-                "the same data and seed, call torch.manual_seed(swarm.seed) inside the Swarm block"
+                f"{names} have sent identical deltas, so they are duplicating work. If they have "
+                "the same data and seed, call torch.manual_seed(swarm.seed) inside the with block"
             )
             self._ports.events.emit("identical-deltas", reason=reason)
 
@@ -165,7 +165,7 @@ class Reducer:
         return fragments
 
     def _is_proposed(self, fragment: FragmentId) -> bool:
-        """Returns whether the host has accepted an update from this peer that is still valid."""
+        """Returns whether this peer's update of the fragment is already awaiting its commit."""
         view = self._view
         proposal = self._proposals.get(fragment)
         if proposal is None or proposal.host_process != view.peer(view.host).process:
@@ -217,7 +217,7 @@ class Reducer:
             downloader = self._links.downloader
             return await downloader.download(GetBlob(state.residual), max_bytes, sources)
         except DecentraError as error:
-            reason = f"continuing without the error feedback from the last update of {fragment}"
+            reason = f"could not download the error feedback of {fragment}; continuing without it"
             self._ports.events.emit("residual-lost", reason=reason, detail=str(error))
             return b""
 

@@ -2,8 +2,8 @@
 
 A peer stores full weights periodically, along with the updates in between, so it can rebuild recent
 rounds by replay. Older files are garbage-collected. To keep older rounds restorable, the host
-checkpoints some of them. A checkpoint copies no weights: it pins the round's existing files, and
-writes an index that lists them. Clients can fetch the entire round by the hash of this index.
+checkpoints some of them. A checkpoint is an index of the round's existing files, which are then
+exempt from garbage collection (pinned). Clients download a checkpoint by the hash of its index.
 
 Terms:
     fragment: A group of parameters that is synchronised as a unit.
@@ -27,7 +27,8 @@ from decentra.storage.files import BlobStore
 from decentra.storage.fragment_files import RoundIndex
 from decentra.storage.replica_state import ReplicaState
 
-NUM_RECENT_ROUNDS = 160  # more rounds than the stored updates usually cover
+# The number of rounds to track. The updates of older rounds have usually been garbage-collected.
+NUM_RECENT_ROUNDS = 160
 
 
 class EarlierRounds:
@@ -43,11 +44,12 @@ class EarlierRounds:
         self._ports = ports
         self._recent: dict[int, RestorePoint] = {}  # by round, oldest first
         self._void: set[RoundCheckpoint] = set()  # checkpoints of rounds that were rolled back
-        self._sealed_round: int | None = None  # a rollback target, whose weights are final
+        # The round that the latest rollback restored. The end of a stage must not replace it.
+        self._sealed_round: int | None = None
 
     @property
     def recent(self) -> tuple[RestorePoint, ...]:
-        """The recent rounds of the log, oldest first. This peer may not have their files."""
+        """The latest rounds, oldest first, including those whose files this peer lacks."""
         return tuple(self._recent.values())
 
     @property
@@ -60,10 +62,10 @@ class EarlierRounds:
 
         Call this method after `entry` has been applied to the run's state.
 
-        In an asynchronous run, fragments are updated independently, so round boundaries are a
-        convention. A round ends when the dense (non-expert) parameters are updated. If only experts
-        are trained, a round lasts until the next one begins. The last round of a stage or run also
-        includes all remaining updates.
+        In an asynchronous run, fragments are updated independently, so we define a round's
+        weights as those right after the update of the non-expert parameters. If only experts are
+        trained, we use the last weights before the round counter increases. For the last round of
+        a stage or run, we use the final weights.
         """
         state = self._state
         ends_stage = isinstance(entry, log.Ended) or (
@@ -83,7 +85,8 @@ class EarlierRounds:
         last_valid = number - 1
         if isinstance(entry, log.Rollback) and not state.manifest.is_sync:
             last_valid = min(last_valid, self._round_with(point.weights))
-        # Async runs never reuse round numbers, so their milestones survive a rollback.
+        # A sync run repeats the rolled-back rounds, which invalidates their milestones. An async
+        # run continues with new round numbers, so its milestones remain valid.
         lasting = set() if state.manifest.is_sync else set(state.milestones)
         if isinstance(entry, log.Rollback):
             self._sealed_round = number
@@ -163,7 +166,7 @@ class EarlierRounds:
                 await self._keep(point, self._index_of(point))
 
     async def keep_newest_closed(self) -> None:
-        """Checkpoints the latest completed round before a download overwrites its weights.
+        """Checkpoints the latest completed round before the host downloads newer weights.
 
         If the download fails partway, the host has fragments from different rounds. It can then
         roll back to this checkpoint to get a consistent model.

@@ -100,7 +100,7 @@ def test_h_is_short_for_help(name: str) -> None:
 )
 def test_a_long_help_has_all_options_and_the_usual_ones_first(name: str, first: str) -> None:
     text = decentra(name, "--help").out
-    assert f"Usual options:\n  {first} " in text
+    assert f"Common options:\n  {first} " in text
     listed = re.findall(r"^  (?:-\w, )?(--[\w-]+)", text, re.MULTILINE)
     expected = {"--help", *options_of(COMMANDS[name])} - {"--attach", "-v"}
     assert sorted(listed) == sorted(expected)

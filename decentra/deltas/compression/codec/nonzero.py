@@ -1,4 +1,4 @@
-"""A lossless fp32 codec for model buffers that omits all-zero blocks.
+"""A lossless fp32 codec that omits all-zero blocks, used for model buffers.
 
 It is not known in advance which buffers change during training, so constant buffers are sent too.
 Their deltas are zero, and cost only one bit per block of 128 values.
@@ -8,7 +8,8 @@ of a fragment (a group of parameters) and the (start, length) spans of the tenso
 section starts with a bitmask that has one bit per block, most significant bit first. The non-zero
 blocks follow as little-endian fp32 values. The last block may be shorter than 128 values.
 
-Shapes: N elements per fragment, n elements per section, M blocks, K values in non-zero blocks.
+Shape suffixes: N is the fragment size, n the section size, M the number of blocks, and K the number
+of values in non-zero blocks.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from decentra.ids import Buffer
 class NonzeroBlocks:
     """A lossless codec that omits all-zero blocks.
 
-    It has the same name and code as `Fp32`, and replaces that codec for fragments of buffers.
+    It has the same name and wire ID as `Fp32`, and is used instead of it for model buffers.
     """
 
     name = "fp32"
@@ -55,7 +56,7 @@ class NonzeroBlocks:
         return np.packbits(is_sent_M).tobytes() + values_K.astype("<f4").tobytes()
 
     def decode(self, data: Buffer, spans: Spans) -> Tensor:
-        """Returns the decoded values, fp32 [n]."""
+        """Returns the decoded values as an fp32 tensor of shape [n]."""
         num_values = total_length(spans)
         mask_bytes = _mask_bytes(num_values)
         if len(data) < mask_bytes:
