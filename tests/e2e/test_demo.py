@@ -69,7 +69,7 @@ def test_the_demo_kills_a_peer_and_ends_with_one_model(tmp_path: Path) -> None:
 
     lines = demo.stderr.splitlines()
     assert len(set(lines)) == len(lines), "without a terminal, no line is repeated"
-    assert "peer-4 is killed" in demo.stderr
+    assert "peer-4 was killed" in demo.stderr
     assert "peer-4 has rejoined" in demo.stderr
     logs = tmp_path / "out" / "logs"
     assert "peer-1 has joined" in (logs / "host.log").read_text()
