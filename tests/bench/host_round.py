@@ -90,13 +90,18 @@ async def time_round(
 
 
 def busy_span(samples: list[tuple[float, float]]) -> dict[str, float]:
-    """Takes pairs of a time and the CPU time until then. Idle ones at the end do not count."""
+    """Returns the wall time and CPU time of the samples, without the idle ones at the end.
+
+    Each sample is a time and the CPU time until then. On an overloaded machine, the host may never
+    get `BUSY_CORES`. All samples count in that case.
+    """
     began_s, began_cpu_s = samples[0]
-    ended_s, ended_cpu_s = max(
+    busy_samples = [
         (now_s, cpu_s)
         for (before_s, before_cpu_s), (now_s, cpu_s) in pairwise(samples)
         if cpu_s - before_cpu_s > BUSY_CORES * (now_s - before_s)
-    )
+    ]
+    ended_s, ended_cpu_s = (busy_samples or samples)[-1]
     return {"round_s": ended_s - began_s, "cpu_s": ended_cpu_s - began_cpu_s}
 
 

@@ -98,6 +98,7 @@ class Flooder:
     invite: Invite
     stack: AsyncExitStack
     tally: Tally = field(default_factory=Tally)
+    revocation_is_next: asyncio.Event = field(default_factory=asyncio.Event)
     revoked: asyncio.Event = field(default_factory=asyncio.Event)
     _reads_answers: asyncio.Event = field(default_factory=asyncio.Event)
     _connections: set[RawConnection] = field(default_factory=set)
@@ -191,7 +192,10 @@ class Flooder:
         kinds = itertools.cycle(self.attack.kinds)
         if self.attack.manner is Manner.RECONNECT:
             for _ in self._until_revoked():
-                await self._call(connection, caller, next(kinds))
+                # After the revocation, the host treats a new connection as unauthenticated and
+                # keeps it for `UNADMITTED_S`. Only the calls that began earlier must end at once.
+                if not self.revocation_is_next.is_set():
+                    await self._call(connection, caller, next(kinds))
                 connection = await self._connect()  # the host has to close the old one
             return
 
@@ -419,13 +423,13 @@ async def carry_out(args: argparse.Namespace) -> None:
     callers = await join(attack, invite, args)
     async with AsyncExitStack() as stack:
         flooder = Flooder(attack, invite, stack)
-        asked = asyncio.Event()
-        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, asked.set)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, flooder.revoked.set)
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGUSR2, flooder.revocation_is_next.set)
+        loop.add_signal_handler(signal.SIGUSR1, flooder.revoked.set)
         await flooder.begin(callers)
         _lower_priority()
         print(json.dumps({"keys": [caller.contents.key.peer_id for caller in callers]}), flush=True)
-        await asyncio.wait_for(asked.wait(), args.max_seconds)
+        await asyncio.wait_for(flooder.revocation_is_next.wait(), args.max_seconds)
         tally = flooder.tally
         figures: dict[str, Any] = {
             "outcomes": {**+tally.outcomes, "open": len(tally.open_calls)},
