@@ -56,6 +56,6 @@ def test_a_run_ends_by_itself_and_is_resumed_with_and_without_its_host(tmp_path:
         assert anna.wait_for_success(120)["model"]
 
         host.interrupt()
-        assert "Start its host" in cluster.run("resume", run.root)["answer"]
+        assert "No host is running" in cluster.run("resume", run.root)["answer"]
         assert isinstance(read_log(run)[-1].entry, log.Resumed)
         cluster.assert_nothing_left()
