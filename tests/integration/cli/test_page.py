@@ -51,7 +51,6 @@ STATUS: dict[str, Any] = {
     "headline": "1 peer is training. 96 rounds done.",
     "progress": 0.25,
     "time_left_s": 600.0,
-    "clipping": "Recent deltas were clipped.",
     "mixed_bits": "",
     "left_out_warning": "",
     "round_length": "",
@@ -79,7 +78,10 @@ STATUS: dict[str, Any] = {
     "forgetting": 0.04,
     "loss_unit": "nats per token",
     "count_unit": "tokens",
-    "warnings": {"divergence": "The training seems to have diverged."},
+    "warnings": {
+        "divergence": "The training seems to have diverged.",
+        "clipping": "Recent deltas were clipped.",
+    },
     "num_live": 1,
     "num_participating": 1,
     "num_tokens": 5,
@@ -208,7 +210,7 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
     async def check_tab(tab: Any) -> None:
         await tab.get_by_text(STATUS["headline"]).wait_for()
         await tab.get_by_role("progressbar", name="25%, 10 min left").wait_for()
-        await tab.get_by_text(STATUS["clipping"]).wait_for()
+        await tab.get_by_text(STATUS["warnings"]["clipping"]).wait_for()
         await tab.get_by_text("should be online together").wait_for()
         await tab.get_by_text(STATUS["traffic"]).wait_for()
         await tab.get_by_text(STATUS["result"]["choice"]).wait_for()
