@@ -78,7 +78,7 @@ def open_log(lines: list[bytes], run: str, service_key: bytes) -> list[dict[str,
 
 def read_status(invite: str) -> dict[str, Any]:
     payload = base64.urlsafe_b64decode(invite.strip().removeprefix("decentra2_") + "==")
-    run_id, run_key, _bootstrap, services, token = next(msgpack.Unpacker(io.BytesIO(payload)))
+    run_id, run_key, _bootstrap, services, token, *_ = next(msgpack.Unpacker(io.BytesIO(payload)))
     run = run_id.hex()
 
     host, _, port = services[0].rpartition(":")
@@ -99,8 +99,7 @@ def read_status(invite: str) -> dict[str, Any]:
         if certificate["tls_fingerprint"] != fingerprint:
             raise SystemExit("the connection is intercepted")
 
-        version = SCHEMAS["messages"]["x-protocol-version"]
-        metadata = [("decentra-protocol", str(version)), ("decentra-token-bin", token)]
+        metadata = [("decentra-token-bin", token)]
         signed_manifest = describe(b"", TIMEOUT_S, metadata).manifest
         frames = list(read(b"", TIMEOUT_S, metadata))
 

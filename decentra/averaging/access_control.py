@@ -21,7 +21,7 @@ from typing import Any
 from decentra.averaging import rpc
 from decentra.averaging.calls import Call, CallBudgets
 from decentra.config import Manifest
-from decentra.errors import Refused, Unreachable, VersionMismatch
+from decentra.errors import Refused, Unreachable
 from decentra.ids import Party, PeerId
 from decentra.protocol.auth.credentials import (
     NUM_CACHED_ADMISSIONS,
@@ -30,7 +30,6 @@ from decentra.protocol.auth.credentials import (
     TrustChain,
 )
 from decentra.protocol.messages import NO_PEER, Role
-from decentra.protocol.version import PROTOCOL_VERSION
 from decentra.runtime.transport.listener import Listener
 
 MAX_UNADMITTED_CALLS = 16  # Total per unauthenticated connection, including finished calls.
@@ -76,7 +75,6 @@ class AccessControl:
 
         Raises:
             Unreachable: The connection is closed, or has made too many calls without credentials.
-            VersionMismatch: The caller uses a different protocol version.
         """
         port = context.peer().rpartition(":")[2]
         connection = self._listener.connection_from(int(port)) if port.isdecimal() else None
@@ -97,7 +95,6 @@ class AccessControl:
         if party is not None:
             self.admit(call, party)
             call.charge(time.thread_time() - began_s)
-        _check_version(metadata)
         return call
 
     def admit(self, call: Call, party: Party) -> None:
@@ -174,15 +171,3 @@ class AccessControl:
                 token = self._trust.check_token(metadata[rpc.TOKEN_KEY], self._wall())
                 return Party(NO_PEER, token.id, is_observer=True)
         return None
-
-
-def _check_version(metadata: CallMetadata) -> None:
-    ours = str(PROTOCOL_VERSION)
-    # A client's first call includes no version. The client reads the service's version from the
-    # reply.
-    theirs = metadata.get(rpc.PROTOCOL_KEY, ours)
-    if theirs != ours:
-        raise VersionMismatch(
-            f"the service uses protocol {ours} and the caller uses {theirs[:20]}; update the older "
-            "one"
-        )

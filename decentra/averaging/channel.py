@@ -32,7 +32,6 @@ from decentra.errors import (
     Refused,
     RejectedPayload,
     Unreachable,
-    VersionMismatch,
 )
 from decentra.ids import RunId
 from decentra.pb import averaging_pb2 as pb
@@ -42,7 +41,7 @@ from decentra.protocol.auth.credentials import Certificate, TrustChain, sign_sta
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.bounds import MAX_TIME_S
 from decentra.protocol.messages import Term
-from decentra.protocol.version import PROTOCOL_VERSION, describe_version_mismatch
+from decentra.protocol.version import check_protocol
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.hostnames import split_address
 from decentra.runtime.transport.protobuf import dump, parse
@@ -171,7 +170,7 @@ async def open_channel(
         ConfigError: There is no address.
         Unreachable: No service answers.
         IntegrityError: A service answers without a valid certificate.
-        VersionMismatch: The service uses a different protocol version.
+        VersionMismatch: This installation does not support the run's format.
         ManifestMismatch: The service belongs to another run.
     """
     if not addresses:
@@ -290,9 +289,7 @@ async def _pin(
     received_at_s = wall()
     reply = parse(pb.DescribeReply, data)
 
-    if reply.protocol_version != PROTOCOL_VERSION:
-        mismatch = describe_version_mismatch(reply.protocol_version, "the organiser")
-        raise VersionMismatch(f"the host at {address} has {mismatch}")
+    check_protocol(reply.protocol_version, f"the host at {address}")
     if reply.run != trust.run_id:
         raise ManifestMismatch(trust.run_id, reply.run[:64], what=f"the run served at {address}")
     try:

@@ -14,7 +14,6 @@ import grpc
 
 from decentra.averaging.tls import TLS_NAME
 from decentra.pb import averaging_pb2
-from decentra.protocol.version import PROTOCOL_VERSION
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.protobuf import dump, parse
 
@@ -28,7 +27,6 @@ METHOD_KINDS = {
     for method in SERVICE.methods
 }
 
-PROTOCOL_KEY = "decentra-protocol"
 CREDENTIALS_KEY = "decentra-credentials-bin"
 TOKEN_KEY = "decentra-token-bin"
 OWNERSHIP_KEY = "decentra-ownership-bin"
@@ -137,14 +135,14 @@ def with_signer(statement: bytes, signer: bytes) -> bytes:
 
 
 def metadata_of(credentials: bytes = b"", token: bytes = b"", ownership: bytes = b"") -> Metadata:
-    """Returns a call's metadata: the protocol version, and each argument that is not empty.
+    """Returns a call's metadata, which has each argument that is not empty.
 
     Args:
         credentials: The caller's credentials.
         token: The token of the caller's invite.
         ownership: Signed proof that the caller holds the private key for its credentials.
     """
-    metadata: list[tuple[str, str | bytes]] = [(PROTOCOL_KEY, str(PROTOCOL_VERSION))]
+    metadata: list[tuple[str, str | bytes]] = []
     if credentials:
         metadata.append((CREDENTIALS_KEY, credentials))
     if token:

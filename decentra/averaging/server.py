@@ -69,7 +69,7 @@ from decentra.protocol.coordination.views import split_view
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import Hello, Rejected
 from decentra.protocol.requests import GetBlob, PutLog
-from decentra.protocol.version import PROTOCOL_VERSION
+from decentra.protocol.version import protocol_of
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
 from decentra.runtime.transport.listener import Listener, bind
@@ -280,7 +280,7 @@ class AveragingServer:
 
     async def _describe(self, _request: bytes, call: Call) -> Message:
         reply = pb.DescribeReply(
-            protocol_version=PROTOCOL_VERSION,
+            protocol_version=protocol_of(self.service.manifest.format),
             run=self._trust.run_id,
             certificate=rpc.with_signer(self.identity.signed_certificate, b""),
             server_time_s=self.service.wall_clock(),

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from decentra import __version__
 from decentra.cli.help import INTRODUCTION, CommandGroup, RootCommandGroup
 from decentra.errors import ConfigError
 from decentra.runtime import activity
@@ -116,7 +115,9 @@ _PYTHON_LITERALS = {"True": True, "False": False, "None": None}
 
 def _print_version(is_requested: bool) -> None:
     if is_requested:
-        print(f"decentra {__version__}")
+        from decentra.config.formats import describe_installation
+
+        print(describe_installation())
         raise typer.Exit
 
 
@@ -124,7 +125,12 @@ def _print_version(is_requested: bool) -> None:
 def _global_options(
     version: Annotated[
         bool,
-        typer.Option("--version", callback=_print_version, is_eager=True, help="print the version"),
+        typer.Option(
+            "--version",
+            callback=_print_version,
+            is_eager=True,
+            help="print the version and the run formats that it reads",
+        ),
     ] = False,
 ) -> None:
     pass

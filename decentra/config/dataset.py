@@ -17,7 +17,7 @@ import math
 import re
 from bisect import bisect_right
 from functools import cached_property, lru_cache
-from typing import Annotated
+from typing import Annotated, Any
 from urllib.parse import quote, unquote
 
 from pydantic import Field, model_validator
@@ -44,6 +44,21 @@ _SERVER = re.compile(r"([^/]*//[^/]*)?(.*)", re.DOTALL)
 # many writing systems use them.
 _SPACES_AND_JOINERS = re.compile("[\xa0\u2000-\u200d\u202f\u3000]")
 _DRIVE = re.compile(r"[A-Za-z]:")
+# The fields that `DatasetSpec.id` covers. The list never grows, because all releases must compute
+# the same id.
+_ID_FIELDS: dict[str, Any] = {
+    "source": True,
+    "config": True,
+    "split": True,
+    "columns": True,
+    "column_map": {"prompt", "answer", "messages", "system", "text"},
+    "seed": True,
+    "is_shuffled": True,
+    "num_held_out_rows": True,
+    "num_held_out_places": True,
+    "num_shards": True,
+    "files": {"__all__": {"name", "num_bytes", "num_rows"}},
+}
 
 _Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=-]{0,99}$")]
 
@@ -154,8 +169,8 @@ class DatasetSpec(FrozenConfig):
 
     @cached_property
     def id(self) -> str:
-        """A digest of all fields. Shard and row numbers are only meaningful for a given id."""
-        return digest_of(self.model_dump_json().encode())[:16]
+        """Identifies the rows and their order. Shard and row numbers refer to one id."""
+        return digest_of(self.model_dump_json(include=_ID_FIELDS).encode())[:16]
 
     @cached_property
     def num_rows(self) -> int:

@@ -1,8 +1,8 @@
 """The manifest, which is the immutable configuration that all peers of a run share.
 
-The run id is the digest of the manifest bytes exactly as `decentra init` wrote them. A later
-version can therefore add a setting without changing existing run ids, provided that the default
-preserves the earlier behaviour.
+The run id is the digest of the manifest bytes exactly as `decentra init` wrote them, so adding a
+setting does not change existing run ids. Earlier manifests omit a new setting, so the default of
+its field must preserve their behaviour. See `formats`.
 
 Terms:
 - Recipe: the built-in training script, which `decentra join` runs.
@@ -17,12 +17,13 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self, cast
 
 from pydantic import Field, PrivateAttr, model_validator
 
 from decentra.config.dataset import DatasetSpec, is_pinned_hub_name
 from decentra.config.expert_groups import even_shares, fixed_groups, movable_groups
+from decentra.config.formats import CURRENT_FORMAT, IMPLIED
 from decentra.config.sections import (
     MAX_SLICES,
     AdmissionSpec,
@@ -38,7 +39,7 @@ from decentra.config.sections import (
     StopSpec,
     bytes_per_s,
 )
-from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH, check_shared_arguments
+from decentra.config.sft import check_shared_arguments
 from decentra.errors import ConfigError
 from decentra.ids import (
     Digest,
@@ -50,7 +51,6 @@ from decentra.ids import (
 )
 
 ADAPTER = "adapter/adapter_config.json"  # A run includes this file if its peers train an adapter.
-FAST_UPLINK = "20mbit"  # At or above this upload bandwidth, the default codec is dense.
 
 Mode = Literal["sync", "async"]
 _Library = Annotated[str, Field(pattern=r"^[a-z_-]{1,40}$")]
@@ -78,7 +78,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The immutable configuration of a run. The digest of the serialized manifest is the run id."""
 
-    format: Literal[13] = 13
+    format: int = Field(CURRENT_FORMAT, description="the run's format, which never changes")
     nonce: int = Field(
         0,
         ge=0,
@@ -264,7 +264,7 @@ class Manifest(FrozenConfig):
     @property
     def has_stages(self) -> bool:
         """Whether the organiser can change the budget, the learning rate and the dataset."""
-        return self.kind is RunKind.RECIPE and not self.is_sync
+        return self.kind is RunKind.RECIPE and not self.is_sync and self.format >= 13
 
     @property
     def has_experts(self) -> bool:
@@ -310,16 +310,12 @@ class Manifest(FrozenConfig):
 
     @property
     def codec_name(self) -> CodecName:
-        """The codec for deltas. `codec.experts` can override it for expert deltas.
-
-        On a slow link, frequent top-k deltas work better than infrequent dense deltas
-        (see tests/bench/LOG.md). However, top-k defers most of each delta to later rounds through
-        error feedback. Sync runs have too few rounds for that, so they default to a dense codec.
-        """
+        """The codec for deltas. `codec.experts` can override it for expert deltas."""
         if self.codec.name is not None:
             return self.codec.name
-        is_slow = bytes_per_s(self.rounds.up) < bytes_per_s(FAST_UPLINK)
-        return "topk256" if is_slow and not self.is_sync else "int2"
+        is_slow = bytes_per_s(self.rounds.up) < bytes_per_s(IMPLIED.fast_uplink)
+        is_sparse = is_slow and not self.is_sync
+        return cast(CodecName, IMPLIED.sparse_codec if is_sparse else IMPLIED.dense_codec)
 
     def codec_of(self, module: ModuleId) -> CodecName:
         """Returns the default codec for a module's deltas."""
@@ -331,19 +327,24 @@ class Manifest(FrozenConfig):
         return self.is_from_scratch or self.model.early_exits
 
     @property
+    def sft_arguments(self) -> dict[str, Any]:
+        """The run's arguments for `trl.SFTConfig`, including those that `sft` only implies."""
+        return {**IMPLIED.sft, **(self.sft or {})}
+
+    @property
     def batch_size(self) -> int:
         """The number of rows per batch on each rank, unless a peer overrides it."""
-        return int((self.sft or {}).get("per_device_train_batch_size") or SFT_BATCH_SIZE)
+        return int(self.sft_arguments["per_device_train_batch_size"])
 
     @property
     def max_length(self) -> int:
         """The maximum sequence length in tokens, unless a peer overrides it."""
-        return int((self.sft or {}).get("max_length") or SFT_MAX_LENGTH)
+        return int(self.sft_arguments["max_length"] or IMPLIED.sft["max_length"])
 
     @property
     def step_tokens(self) -> int:
         """The tokens per optimizer step of one peer, assuming full-length rows and no overrides."""
-        num_micro_batches = int((self.sft or {}).get("gradient_accumulation_steps") or 1)
+        num_micro_batches = int(self.sft_arguments["gradient_accumulation_steps"])
         return self.batch_size * num_micro_batches * self.max_length
 
     @property

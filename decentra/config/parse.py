@@ -12,34 +12,40 @@ import json
 import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar, get_args
+from typing import Any, Literal, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from decentra.config.formats import check_supported_format
 from decentra.config.manifest import Manifest
-from decentra.errors import ConfigError, VersionMismatch
+from decentra.errors import ConfigError
 
 MAX_MANIFEST_BYTES = 1 << 20
-MANIFEST_FORMAT = Manifest.model_fields["format"].default
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)
 Settings = Mapping[str, Any]  # A partial configuration, nested like the tables of its TOML file.
 
 
-def parse_config(cls: type[ConfigT], raw: dict[str, Any] | str, where: str) -> ConfigT:
+def parse_config(
+    cls: type[ConfigT],
+    raw: dict[str, Any] | str,
+    where: str,
+    extra: Literal["forbid", "ignore"] | None = None,
+) -> ConfigT:
     """Validates raw values and returns them as a configuration of type `cls`.
 
     Args:
         cls: The configuration class.
         raw: A dictionary of keys and values, or a string if `cls` can be parsed from a string.
         where: The file or command that the values came from, used in the error message.
+        extra: Whether unknown keys are rejected or ignored. By default, `cls` decides.
 
     Raises:
         ConfigError: If validation fails. The message lists each invalid key with what was
             expected, and suggests a similar key for a misspelled one.
     """
     try:
-        return cls.model_validate(raw)
+        return cls.model_validate(raw, extra=extra)
     except ValidationError as error:
         problems = [_explain(cls, problem) for problem in error.errors()]
         raise ConfigError(f"{where}: {'; '.join(problems)}") from None
@@ -121,7 +127,7 @@ def merge_settings(*layers: Settings) -> dict[str, Any]:
 
 
 def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:
-    """Parses a manifest from an untrusted source.
+    """Parses a manifest from an untrusted source. Settings from later releases are ignored.
 
     Args:
         data: The JSON-encoded manifest.
@@ -129,7 +135,7 @@ def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:
 
     Raises:
         ConfigError: If the data is too large or is not a valid manifest.
-        VersionMismatch: If the manifest has a different format version.
+        VersionMismatch: If the manifest has a format that this installation does not support.
     """
     if len(data) > MAX_MANIFEST_BYTES:
         raise ConfigError(
@@ -141,14 +147,8 @@ def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:
         raise ConfigError(f"{where}: invalid JSON: {error}") from None
     if not isinstance(raw, dict):
         raise ConfigError(f"{where}: expected a JSON object, got {type(raw).__name__}")
-    found_format = raw.get("format", MANIFEST_FORMAT)
-    if found_format != MANIFEST_FORMAT:
-        raise VersionMismatch(
-            f"{where}: expected format {MANIFEST_FORMAT}, got {found_format!r:.20}, so this run "
-            "was created by another version of decentra. Pull its model with that version, and "
-            "start a new run with 'decentra init NEW --model FOLDER'"
-        )
-    return parse_config(Manifest, raw, where).written_as(data)
+    check_supported_format(raw.get("format"), where)
+    return parse_config(Manifest, raw, where, extra="ignore").written_as(data)
 
 
 def _explain(cls: type[BaseModel], problem: Any) -> str:

@@ -20,6 +20,7 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, model_validator
 
+from decentra.config.formats import IMPLIED
 from decentra.ids import MAX_EXPERTS, Digest
 
 MAX_COUNT = 1 << 50  # The product of a few counts of this size does not overflow a float.
@@ -256,16 +257,23 @@ class InnerSpec(FrozenConfig):
         description="learning rate at the end of the decay, as a fraction of the peak value; "
         f"default: {DEFAULT_LR_FLOOR}",
     )
+    min_epoch_steps: int = Field(
+        IMPLIED.min_epoch_steps,
+        ge=1,
+        le=100_000,
+        description="minimum number of steps per epoch; a peer with too few rows for this repeats "
+        "them",
+    )
 
     @property
     def decay_fraction(self) -> float:
-        """The value of `lr_decay`, or `DEFAULT_LR_DECAY` if it is unset."""
-        return DEFAULT_LR_DECAY if self.lr_decay is None else self.lr_decay
+        """The value of `lr_decay`, even if the manifest only implies it."""
+        return IMPLIED.lr_decay if self.lr_decay is None else self.lr_decay
 
     @property
     def floor_fraction(self) -> float:
-        """The value of `lr_floor`, or `DEFAULT_LR_FLOOR` if it is unset."""
-        return DEFAULT_LR_FLOOR if self.lr_floor is None else self.lr_floor
+        """The value of `lr_floor`, even if the manifest only implies it."""
+        return IMPLIED.lr_floor if self.lr_floor is None else self.lr_floor
 
 
 class OuterSpec(FrozenConfig):
@@ -437,7 +445,7 @@ class StopSpec(FrozenConfig):
     @property
     def num_slices(self) -> int:
         """The number of rounds in a sync run. Each peer divides its steps evenly among them."""
-        return self.rounds or DEFAULT_SLICES
+        return self.rounds or IMPLIED.sync_rounds
 
     def limits_only(self) -> StopSpec:
         """Returns a copy that contains only the async limits: rounds, tokens and min_rounds."""

@@ -18,14 +18,15 @@ from typing import Annotated
 from pydantic import Field, ValidationError, model_validator
 
 from decentra.config.dataset import DatasetSpec
-from decentra.config.manifest import Manifest
+from decentra.config.formats import IMPLIED, describe_missing_feature
+from decentra.config.manifest import Manifest, RunKind
 from decentra.config.sections import FrozenConfig, StopSpec
 from decentra.errors import ConfigError
 
 MAX_STAGES = 100  # Bounds the size of a snapshot of the run's state, which lists all stages.
 MAX_ENCODED_BYTES = 12_000  # Fits in a signed organiser command and can list about 1,000 files.
 MAX_DECODED_BYTES = 1 << 20
-DEFAULT_SCHEDULER = "warmup_stable_decay"
+DEFAULT_SCHEDULER = IMPLIED.scheduler
 # During warm-up, the learning rate is multiplied by this factor per round, and updates grow with
 # it. The limit on an update's norm can grow slightly faster, by 3/8 per round (`protocol.limits`),
 # so the warm-up does not cause clipping.
@@ -141,11 +142,14 @@ class StageSpec(FrozenConfig):
 
 def check_has_stages(manifest: Manifest) -> None:
     """Raises ConfigError if the run does not support stages."""
-    if not manifest.has_stages:
-        raise ConfigError(
-            "stages require an async run created by 'decentra init'. When this run has ended, "
-            "'decentra resume' extends it by the same budget"
-        )
+    if manifest.has_stages:
+        return
+    reason = "stages require an async run created by 'decentra init'"
+    if manifest.kind is RunKind.RECIPE and not manifest.is_sync:
+        reason = describe_missing_feature("stages", manifest.format)
+    raise ConfigError(
+        f"{reason}. When this run has ended, 'decentra resume' extends it by the same budget"
+    )
 
 
 @lru_cache(maxsize=MAX_STAGES)
@@ -153,7 +157,7 @@ def decode_stage(encoded: bytes) -> StageSpec:
     """Parses the output of `StageSpec.encode`. Raises ConfigError if the data is malformed."""
     try:
         decoded = zlib.decompressobj().decompress(encoded, MAX_DECODED_BYTES)
-        return StageSpec.model_validate_json(decoded)
+        return StageSpec.model_validate_json(decoded, extra="ignore")
     except (zlib.error, ValidationError) as error:
         raise ConfigError(f"expected a stage specification: {str(error)!r:.300}") from None
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from decentra.config.dataset import MAX_HELD_OUT_ROWS
 from decentra.data.normalize import DataRow, normalize_row
@@ -23,8 +23,6 @@ IS_HELD_OUT = "one of the run's held-out rows"
 
 
 class _StoredRow(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
     origin: str = Field(pattern=r"^row [0-9]{1,20}$")
     values: dict[str, Any]
     skip_reason: str | None = Field(None, pattern=r"^[ -~]{1,500}$")
@@ -32,8 +30,6 @@ class _StoredRow(BaseModel):
 
 
 class _StoredRows(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
     rows: list[_StoredRow] = Field(max_length=MAX_HELD_OUT_ROWS)
 
 

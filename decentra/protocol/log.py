@@ -701,7 +701,7 @@ def parse_entry(encoded: bytes) -> tuple[int, str, Entry]:
     """
     number, previous_hash = link_of(encoded)
     _, _, packed = _split(encoded)
-    entry = serialization.unpack(packed, _ENTRY_CLASSES, max_bytes=MAX_ENTRY_BYTES, extra="forbid")
+    entry = serialization.unpack(packed, _ENTRY_CLASSES, max_bytes=MAX_ENTRY_BYTES)
     return number, previous_hash, entry
 
 

@@ -597,12 +597,13 @@ class RoundCheckpoint:
     Attributes:
         point: The round and the digest of its weights.
         index: The digest of the checkpoint's file list.
-        commit: The latest commit (log entry with updates) when the checkpoint was saved.
+        commit: The latest commit (log entry with updates) when the checkpoint was saved. Unknown
+            for a checkpoint from commit 98c18f43.
     """
 
     point: RestorePoint
     index: Digest
-    commit: CommitId
+    commit: CommitId = field(default_factory=CommitId)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
 """Converts protocol messages and run log entries to canonical JSON, and back.
 
-Unknown fields in messages are ignored, so that a long run keeps working when some of its peers
-upgrade decentra. Unknown fields in stored data, such as log entries, are rejected, because all
-peers must interpret that data identically.
+Unknown fields are ignored, so that a later release can add optional fields while some of a run's
+machines have not upgraded. The exception is `from_index`, for the files that tell a process which
+of its other files are still needed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Literal, Protocol, TypeVar
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic.json_schema import GenerateJsonSchema
 
-from decentra.errors import RejectedPayload
+from decentra.errors import RejectedPayload, VersionMismatch
 
 T = TypeVar("T")
 
@@ -25,7 +25,7 @@ Extra = Literal["forbid", "ignore"]
 
 
 @cache
-def _adapter(cls: Any, extra: Extra = "forbid") -> TypeAdapter[Any]:
+def _adapter(cls: Any, extra: Extra = "ignore") -> TypeAdapter[Any]:
     config = ConfigDict(
         strict=True, extra=extra, allow_inf_nan=False, ser_json_bytes="hex", val_json_bytes="hex"
     )
@@ -47,7 +47,7 @@ def to_bytes(value: Any) -> bytes:
 
 
 def from_bytes(
-    cls: type[T], data: bytes, *, max_bytes: int = DEFAULT_MAX_BYTES, extra: Extra = "forbid"
+    cls: type[T], data: bytes, *, max_bytes: int = DEFAULT_MAX_BYTES, extra: Extra = "ignore"
 ) -> T:
     """Parses the output of `to_bytes`. Unprintable characters in strings are replaced by spaces.
 
@@ -75,6 +75,46 @@ def from_bytes(
     except (ValueError, RecursionError) as error:
         raise RejectedPayload("malformed", f"invalid JSON for {cls.__name__}: {error}") from None
     return value
+
+
+def from_index(cls: type[T], data: bytes, name: str, *, max_bytes: int = DEFAULT_MAX_BYTES) -> T:
+    """Parses a local file that lists other files. Every field must be understood.
+
+    Files that no index lists are deleted, so an index must never be read in part. An interrupted
+    write or a bad disk rarely leaves well-formed JSON, which therefore counts as intact.
+
+    Args:
+        cls: The expected dataclass.
+        data: The contents of the file.
+        name: The name of the file, for the error message.
+        max_bytes: The maximum size of the contents.
+
+    Raises:
+        RejectedPayload: The file is damaged.
+        VersionMismatch: The file is intact, but is not a value of this class.
+    """
+    try:
+        return from_bytes(cls, data, max_bytes=max_bytes, extra="forbid")
+    except RejectedPayload as error:
+        if len(data) > max_bytes or not _is_json(data):
+            raise
+        raise not_understood(name, error.detail) from None
+
+
+def not_understood(name: str, detail: str) -> VersionMismatch:
+    """Returns the error for a stored file that is intact, but that this release cannot read."""
+    return VersionMismatch(
+        f"{name} is not in a format that this version of decentra reads ({detail}). Nothing was "
+        "changed. Install the newer version that wrote it"
+    )
+
+
+def _is_json(data: bytes) -> bool:
+    try:
+        json.loads(data)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 def _describe(cls: type, error: ValidationError) -> str:
@@ -119,11 +159,7 @@ def pack(message: Any) -> bytes:
 
 
 def unpack(
-    data: bytes,
-    classes: dict[str, type[Any]],
-    *,
-    max_bytes: int = DEFAULT_MAX_BYTES,
-    extra: Extra = "ignore",
+    data: bytes, classes: dict[str, type[Any]], *, max_bytes: int = DEFAULT_MAX_BYTES
 ) -> Any:
     """Parses the output of `pack`.
 
@@ -131,7 +167,6 @@ def unpack(
         data: The untrusted input.
         classes: The accepted message classes, from `classes_by_tag`.
         max_bytes: The maximum size of the JSON body.
-        extra: Whether unknown fields are rejected or ignored.
 
     Raises:
         RejectedPayload: The input is not a valid message of any of these classes.
@@ -141,4 +176,4 @@ def unpack(
     cls = classes.get(tag.decode(errors="replace"))
     if cls is None:
         raise RejectedPayload("malformed", f"expected one of {', '.join(classes)}, got {tag!r}")
-    return from_bytes(cls, body, max_bytes=max_bytes, extra=extra)
+    return from_bytes(cls, body, max_bytes=max_bytes)

@@ -46,7 +46,6 @@ from decentra.simulation.swarm import CommonModel, Learner
 from decentra.train.rows.order import key_of, shuffled_rows
 from decentra.train.run import Run, open_local_run
 from decentra.train.schedule import Schedule
-from decentra.train.step_size import MIN_EPOCH_STEPS
 from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
 
 NUM_MEASURED_ROWS = 1000
@@ -310,7 +309,7 @@ def _rows_of_epoch(trainer: SwarmTrainer, rows: datasets.Dataset) -> datasets.Da
 
     A small dataset is repeated up to the minimum epoch length, as it would be on a real peer.
     """
-    min_rows = MIN_EPOCH_STEPS * trainer.rows_per_step
+    min_rows = trainer.manifest.inner.min_epoch_steps * trainer.rows_per_step
     if len(rows) >= min_rows:
         return rows
     return rows.select([index % len(rows) for index in range(min_rows)])

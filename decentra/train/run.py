@@ -346,7 +346,7 @@ class Run:
     def _merge_arguments(self, rows: Dataset, overrides: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments that do not depend on the machine."""
         check_arguments(overrides)
-        arguments = {**self._default_arguments(), **(self.manifest.sft or {}), **overrides}
+        arguments = {**self._default_arguments(), **self.manifest.sft_arguments, **overrides}
         if self.manifest.stop.epochs is not None and _BATCH_SIZE not in overrides:
             # Peers are weighted by their step counts. Divide the batch among the ranks, so that a
             # peer with more GPUs does not make fewer steps per epoch.

@@ -12,10 +12,6 @@ from dataclasses import dataclass
 
 from decentra.config.sections import StopSpec
 
-# The minimum number of steps per epoch. A dataset that is too small for this is repeated within
-# each epoch, so that the model can learn from very few rows.
-MIN_EPOCH_STEPS = 15
-
 
 @dataclass(frozen=True)
 class StepSize:

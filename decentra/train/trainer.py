@@ -42,7 +42,7 @@ from decentra.train.replay import Replay, ReplayCallback
 from decentra.train.rows.order import shuffled_rows
 from decentra.train.run import Run
 from decentra.train.schedule import ProgressScheduler, Schedule
-from decentra.train.step_size import MIN_EPOCH_STEPS, StepSize
+from decentra.train.step_size import StepSize
 
 if TYPE_CHECKING:
     from datasets import Dataset
@@ -188,11 +188,12 @@ class SwarmTrainer(SFTTrainer):
 
     def step_size_for(self, num_rows: int) -> StepSize:
         """Returns the `StepSize` that this trainer's arguments imply for `num_rows` rows."""
+        num_steps = math.ceil(num_rows / self.rows_per_step)
         return StepSize(
             micro_batch_size=self.args.per_device_train_batch_size,
             num_micro_batches=self.args.gradient_accumulation_steps,
             learning_rate=self.args.learning_rate,
-            steps_per_epoch=max(MIN_EPOCH_STEPS, math.ceil(num_rows / self.rows_per_step)),
+            steps_per_epoch=max(self.manifest.inner.min_epoch_steps, num_steps),
         )
 
     def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:  # type: ignore[override]

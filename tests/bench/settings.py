@@ -18,6 +18,7 @@ from torch import nn
 
 from decentra import Swarm
 from decentra.config import ADAPTER
+from decentra.config.formats import IMPLIED
 from decentra.runs.creating.recipe import Sharing, create_run
 from decentra.runs.run_dir import RunDir
 from tests.support.pretrained import pretrained
@@ -26,6 +27,13 @@ SECTIONS = ("mode", "model", "inner", "outer", "codec", "rounds", "stop", "sft",
 SMOLLM2 = {"kind": "llama", "hidden_size": 576}
 GRANITE = {"kind": "granitemoe", "hidden_size": 1024, "num_local_experts": 32}
 SMALL = {"num_hidden_layers": 1, "intermediate_size": 16, "max_position_embeddings": 8192}
+
+IMPLIED_SETTINGS = {
+    "sft": IMPLIED.sft,
+    "inner": {key: getattr(IMPLIED, key) for key in ("lr_decay", "lr_floor", "min_epoch_steps")},
+    "stop": {"rounds": IMPLIED.sync_rounds},
+    "codec": {"name": IMPLIED.dense_codec},
+}
 
 FlatSettings = dict[str, Any]  # by keys such as "codec.name"
 
@@ -71,11 +79,12 @@ def defaults_of(kind: str) -> FlatSettings:
 def changes_since(recorded: Mapping[str, FlatSettings]) -> list[str]:
     """Describes each default that has changed, come or gone since a result was recorded."""
     changes = set()
+    implied = _flatten(IMPLIED_SETTINGS)
     for kind, old in recorded.items():
         new = defaults_of(kind)
         for key in old.keys() | new.keys():
-            before = old.get(key, "unset")
-            after = new.get(key, "unset")
+            before = old.get(key, implied.get(key, "unset"))
+            after = new.get(key, implied.get(key, "unset"))
             if before != after:
                 changes.add(f"`{key}` from {before} to {after}")
     return sorted(changes)

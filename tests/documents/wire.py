@@ -19,6 +19,7 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from decentra.averaging import frames
 from decentra.config import Manifest
+from decentra.config.formats import CURRENT_FORMAT
 from decentra.gossip import messages as gossip
 from decentra.pb import averaging_pb2
 from decentra.protocol import log, serialization
@@ -32,7 +33,7 @@ from decentra.protocol.auth.credentials import (
 )
 from decentra.protocol.messages import Hello
 from decentra.protocol.requests import SwarmReport
-from decentra.protocol.version import PROTOCOL_VERSION
+from decentra.protocol.version import protocol_of
 from decentra.storage.contacts import Contact
 
 PROTO = Path(__file__).parents[2] / "proto"
@@ -67,6 +68,11 @@ class WireSchema(GenerateJsonSchema):
     def dataclass_schema(self, schema: Any) -> dict[str, Any]:
         return super().dataclass_schema(schema) | {"description": cleandoc(schema["cls"].__doc__)}
 
+    def model_schema(self, schema: Any) -> dict[str, Any]:
+        described = super().model_schema(schema)
+        described.pop("additionalProperties", None)  # only the organiser's own files are strict
+        return described
+
     def bytes_schema(self, schema: Any) -> dict[str, Any]:
         return {
             "type": "string",
@@ -86,7 +92,7 @@ def render_schema(classes: dict[str, type]) -> str:
     document = {
         "$schema": WireSchema.schema_dialect,
         "$comment": "'make proto' writes this file. It validates objects of the form {tag: body}.",
-        "x-protocol-version": PROTOCOL_VERSION,
+        "x-protocol-version": protocol_of(CURRENT_FORMAT),
         "type": "object",
         "properties": by_tag,
         "additionalProperties": False,

@@ -136,7 +136,7 @@ def test_a_folder_of_another_format_is_refused(command: str, name: str, tmp_path
     manifest = folder / "manifest.json"
     manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"format": 4}))
     target = [tmp_path / "model"] if command == "pull" else []
-    decentra(command, folder, *target).refused(ExitCode.VERSION, "another version of decentra")
+    decentra(command, folder, *target).refused(ExitCode.VERSION, "commit 908892d4")
 
 
 def test_a_state_file_of_another_format_is_refused(tmp_path: Path) -> None:

@@ -286,12 +286,8 @@ def verify_statement(
             f"this {kind} has expired, or is valid for more than {limits.MAX_FRESH_S:.0f} s; check "
             "the clocks"
         )
-    # Unknown fields are tolerated only in short-lived requests.
-    extra: serialization.Extra = "forbid" if now_s is None else "ignore"
     try:
-        return serialization.from_bytes(cls, statement.body, extra=extra), peer_id_of(
-            statement.signer
-        )
+        return serialization.from_bytes(cls, statement.body), peer_id_of(statement.signer)
     except RejectedPayload as error:
         raise Refused(f"{kind}: {error.detail}") from None
 
@@ -310,12 +306,11 @@ def sign_token(run_key: Keypair, run: RunId, token: Token) -> bytes:
 def _parse_token(body: bytes) -> Token:
     try:
         names = [token_field.name for token_field in fields(Token)]
-        values = dict(zip(names, msgpack.unpackb(body), strict=True))
+        # The release that wrote the token may know more optional fields, or fewer.
+        values = dict(zip(names, msgpack.unpackb(body), strict=False))
         return serialization.from_bytes(Token, json.dumps(values).encode())
     except (ValueError, TypeError, RejectedPayload):
-        raise Refused(
-            "this invite is from another version of decentra; ask for a new one"
-        ) from None
+        raise Refused("this invite's token is malformed; ask for a new invite") from None
 
 
 def pack_credentials(certificate: bytes, admission: bytes) -> bytes:
@@ -459,4 +454,4 @@ class TrustChain:
         try:
             return manifest_from_bytes(body, f"manifest of run {self.run_id[:8]}")
         except ConfigError as error:
-            raise Refused(f"{error}; this run may need another version of decentra") from None
+            raise Refused(f"{error}; this run may need a newer version of decentra") from None

@@ -189,7 +189,7 @@ def _explain_missing_invite(text: str) -> str:
 def _unpack(payload: bytes) -> Invite:
     # The checksum matched, so any error below comes from the invite's creator, not from copying.
     try:
-        run_id, run_public, bootstrap, services, token = msgpack.unpackb(payload)
+        run_id, run_public, bootstrap, services, token, *_later_fields = msgpack.unpackb(payload)
         invite = Invite(
             run_id=RunId(run_id.hex()),
             run_public=run_public,

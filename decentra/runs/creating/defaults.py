@@ -14,8 +14,10 @@ Terms:
 
 from __future__ import annotations
 
-from decentra.config import Manifest, RunKind, Settings, merge_settings
-from decentra.config.sections import bytes_per_s
+from typing import Any
+
+from decentra.config import CodecName, Manifest, RunKind, Settings, merge_settings
+from decentra.config.sections import DEFAULT_LR_DECAY, DEFAULT_LR_FLOOR, DEFAULT_SLICES, bytes_per_s
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
 from decentra.deltas.outer.encoding import FINE_CODEC
 
@@ -34,6 +36,50 @@ MAX_UPLOAD_S = 5.0  # Maximum upload time for an adapter delta with a dense code
 EPOCHS = 3  # Default budget for a sync run.
 MEMORISING_EPOCHS = 10
 ROUNDS = 1000  # Default budget for an async fine-tuning run.
+
+# ---------------------------------------------------------------- All runs
+
+FAST_UPLINK = "20mbit"  # At or above this upload bandwidth, the default codec is dense.
+# A dataset that is too small for this many steps is repeated within each epoch, so that the model
+# can learn from very few rows.
+MIN_EPOCH_STEPS = 15
+TRAINER_ARGUMENTS: Settings = {
+    "per_device_train_batch_size": 8,
+    "gradient_accumulation_steps": 1,
+    "weight_decay": 0.0,
+    "max_grad_norm": 1.0,
+    "adam_beta1": 0.9,
+    "adam_beta2": 0.999,
+    "adam_epsilon": 1e-8,
+    "label_smoothing_factor": 0.0,
+}
+
+
+def remaining_settings(draft: Manifest) -> Settings:
+    """Returns a default for each setting that the draft would otherwise only imply."""
+    settings: dict[str, Any] = {"codec": {"name": delta_codec(draft)}}
+    if draft.is_sync:
+        settings["stop"] = {"rounds": DEFAULT_SLICES}
+    if draft.kind is RunKind.RECIPE:
+        settings["sft"] = TRAINER_ARGUMENTS
+        settings["inner"] = {
+            "lr_decay": DEFAULT_LR_DECAY,
+            "lr_floor": DEFAULT_LR_FLOOR,
+            "min_epoch_steps": MIN_EPOCH_STEPS,
+        }
+    return settings
+
+
+def delta_codec(draft: Manifest) -> CodecName:
+    """Returns the codec for deltas in a run whose model and task do not determine one.
+
+    On a slow link, frequent top-k deltas work better than infrequent dense deltas. However, top-k
+    defers most of each delta to later rounds through error feedback. Sync runs have too few rounds
+    for that, so they default to a dense codec.
+    """
+    is_slow = bytes_per_s(draft.rounds.up) < bytes_per_s(FAST_UPLINK)
+    return "topk256" if is_slow and not draft.is_sync else "int2"
+
 
 # ---------------------------------------------------------------- Inner loop
 
@@ -129,7 +175,7 @@ def adapter(num_parameters: int, manifest: Manifest) -> Settings:
     """Returns the codec and round settings for an adapter that all peers train.
 
     A dense codec is used if a delta can be uploaded within `MAX_UPLOAD_S`. Sync runs always use a
-    dense codec; see `Manifest.codec_name`.
+    dense codec; see `delta_codec`.
     """
     common = {"rounds": {"inner_steps": 5}}
     for codec, bits in DENSE_CODEC_BITS.items():

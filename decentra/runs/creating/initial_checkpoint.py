@@ -23,7 +23,15 @@ from rich.console import Console
 from rich.progress import track
 from torch import Tensor
 
-from decentra.config import Manifest, ModelSize, OuterSpec, RunKind, Settings, parse_config
+from decentra.config import (
+    Manifest,
+    ModelSize,
+    OuterSpec,
+    RunKind,
+    Settings,
+    merge_settings,
+    parse_config,
+)
 from decentra.deltas.fragments.flatten import rows_of_slot, slot_views
 from decentra.deltas.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
 from decentra.deltas.fragments.unshared import UnsharedTensors
@@ -223,6 +231,7 @@ def write_run(
     file_sizes = {name: len(data) for name, data in small_files.items()}
     file_sizes |= {name: path.stat().st_size for name, path in large_files.items()}
     draft = draft.model_copy(update={"files": dict.fromkeys(files, ()), "file_sizes": file_sizes})
+    draft = _record_defaults(draft)
     has_dense_model = draft.model.is_pretrained and weights.num_experts == 1
     draft = _complete_outer(draft, is_dense_adapter=has_dense_model and draft.is_adapter)
     manifest, layout, layout_file = add_layout(draft, weights, size)
@@ -276,6 +285,12 @@ def _hide_keys_from_git(run: RunDir) -> None:
     if not ignore_file.exists():
         private = (run.run_key_file, run.host, run.initial_checkpoint)
         ignore_file.write_text("".join(f"/{path.name}\n" for path in private))
+
+
+def _record_defaults(draft: Manifest) -> Manifest:
+    """Returns the draft with a value for each setting, so that no later default can change it."""
+    given = draft.model_dump(exclude_unset=True, exclude_none=True)
+    return parse_config(Manifest, merge_settings(defaults.remaining_settings(draft), given), "init")
 
 
 def _complete_outer(draft: Manifest, *, is_dense_adapter: bool) -> Manifest:

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
 from decentra.config.dataset import NUM_SEEDS
-from decentra.config.sections import DEFAULT_SLICES, PlacementSpec
+from decentra.config.sections import PlacementSpec
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.devices.forecast import FLOAT_BYTES, USUAL_NUM_PEERS, round_s
 from decentra.devices.memory import check_memory
@@ -267,8 +267,6 @@ def create_run(
         if dataset is not None:
             usual = merge_settings(usual, {"dataset": {"seed": secrets.randbelow(NUM_SEEDS)}})
         merged = merge_settings(usual, chosen, computed)
-        if early.is_sync:
-            merged["stop"] = {"rounds": DEFAULT_SLICES, **merged["stop"]}
         merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
         draft = parse_config(Manifest, merged, "init")
         _check_bits(draft.model.bits, size, is_adapter=is_adapter)

@@ -36,7 +36,16 @@ _DERIVED_MARK = "#> "
 # These values come from `init` options that are not saved in the file, so they cannot be derived
 # again.
 _KEPT_SETTINGS = {"model": True, "placement": {"num_shares": True}}
-_COMPUTED_KEYS = ("nonce", "kind", "initial_checkpoint", "files", "file_sizes", "hub", "libraries")
+_COMPUTED_KEYS = (
+    "format",
+    "nonce",
+    "kind",
+    "initial_checkpoint",
+    "files",
+    "file_sizes",
+    "hub",
+    "libraries",
+)
 _EARLY_KEYS = (
     "name",
     "mode",
@@ -107,6 +116,7 @@ def _read_chosen(file: Path, overrides: Settings) -> dict[str, Any]:
     marked = [line for line in text.splitlines() if line.startswith(_DERIVED_MARK)]
     derived = parse_toml("\n".join(line.removeprefix(_DERIVED_MARK) for line in marked), file)
     chosen = dict(_without(written, derived, operator.eq))
+    chosen.pop("format", None)  # The files of formats 11 and 13 list it. A new run has its own.
     match written, overrides:
         case {"outer": {"optimizer": old}}, {"outer": {"optimizer": new}} if old != new:
             for key in ("lr", "options"):

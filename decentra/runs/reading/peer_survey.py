@@ -167,7 +167,7 @@ class PeerSurvey:
         if not signed_log.tail:
             raise Unreachable("the peer has no log yet")
         chunks = await self.exchange.ask(peer, GetSwarm())
-        report = serialization.from_bytes(SwarmReport, b"".join(chunks), extra="ignore")
+        report = serialization.from_bytes(SwarmReport, b"".join(chunks))
         return _Answer(signed_log, report)
 
 

@@ -12,7 +12,6 @@ import pytest
 
 from decentra.averaging import rpc
 from decentra.averaging.client import AveragingClient, GrpcSession
-from decentra.averaging.error_mapping import client_errors
 from decentra.averaging.frames import pack_frames
 from decentra.averaging.rollbacks import RollbackOrder
 from decentra.averaging.server import MAX_MALFORMED_FRAMES, AveragingServer
@@ -30,7 +29,6 @@ from decentra.errors import (
     Revoked,
     RunOver,
     Unreachable,
-    VersionMismatch,
 )
 from decentra.ids import Digest, RunId, digest_of
 from decentra.pb import averaging_pb2 as pb
@@ -533,7 +531,7 @@ def test_a_client_refuses_entries_that_another_key_signed() -> None:
     run(scenario())
 
 
-def test_a_taken_port_missing_credentials_and_another_version_are_reported() -> None:
+def test_a_taken_port_and_missing_credentials_are_reported() -> None:
     async def scenario() -> None:
         async with local_service() as host:
             second = AveragingServer(host.identity(), host.service, NoEvaluations())
@@ -541,14 +539,6 @@ def test_a_taken_port_missing_credentials_and_another_version_are_reported() -> 
                 await second.start(host.address)
             with pytest.raises(Refused, match="join the run first"):
                 await host.client(token=b"").connect(hello())
-
-            client = await host.trainer()
-            async with client._shared_channel() as pinned:
-                old_version = ((rpc.PROTOCOL_KEY, "1"),)
-                call = rpc.multicallable(pinned.channel, "Join")(b"", metadata=old_version)
-                with pytest.raises(VersionMismatch, match="the caller uses 1"):
-                    with client_errors(host.address, call):
-                        await call
 
     run(scenario())
 

@@ -63,7 +63,7 @@ def test_the_mode_of_an_own_model(arguments: dict[str, Any], mode: str, tmp_path
     Swarm.create(tmp_path, torch.nn.Linear(4, 4), **arguments)
     manifest = RunDir(tmp_path).manifest()
     assert manifest.mode == mode
-    assert manifest.stop.rounds == arguments.get("rounds")
+    assert manifest.stop.rounds == arguments.get("rounds", 20 if mode == "sync" else None)
 
 
 def test_inner_steps_do_not_fit_a_sync_run(tmp_path: Path) -> None:

@@ -116,7 +116,7 @@ def test_weights_are_a_fold_of_the_log() -> None:
     )
 
 
-def test_an_entry_with_an_unknown_field_is_refused() -> None:
+def test_an_optional_field_from_a_later_release_is_ignored() -> None:
     encoded = log.HashChain().append(log.Stopping("enough"))
-    with pytest.raises(RejectedPayload, match="newer"):
-        log.HashChain().accept(encoded.replace(b"{", b'{"newer":1,'))
+    accepted = log.HashChain().accept(encoded.replace(b"{", b'{"newer":1,'))
+    assert accepted.entry == log.Stopping("enough")

@@ -115,7 +115,6 @@ def test_a_field_is_read_as_it_is_or_refused(sample: Sample, data: st.DataObject
         ({"pairs": [["a"]]}, "pairs"),
         ({"pairs": {}}, "pairs"),
         ({"inner": {"subject": "f"}}, "inner.reason"),
-        ({"extra": 1}, "extra"),
         ({"name": None}, "name"),
     ],
 )

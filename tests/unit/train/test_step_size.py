@@ -8,7 +8,8 @@ import pytest
 
 from decentra.config.sections import StopSpec
 from decentra.protocol.messages import DataSize
-from decentra.train.step_size import MIN_EPOCH_STEPS, StepSize
+from decentra.runs.creating.defaults import MIN_EPOCH_STEPS
+from decentra.train.step_size import StepSize
 
 USUAL = StopSpec(epochs=3, rounds=80)
 

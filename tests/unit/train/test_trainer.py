@@ -14,12 +14,12 @@ from torch import Tensor
 
 from decentra.errors import ConfigError
 from decentra.models.moe import routers
+from decentra.runs.creating.defaults import MIN_EPOCH_STEPS
 from decentra.runs.creating.recipe import Sharing
 from decentra.runtime.devices import is_out_of_memory
 from decentra.train import Run
 from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.rows.order import shuffled_rows
-from decentra.train.step_size import MIN_EPOCH_STEPS
 from tests.support.mixtures import save_mixture
 from tests.support.pretrained import pretrained
 from tests.support.trainers import ROWS, TOKENS, tiny_scratch_run, trainer_alone
