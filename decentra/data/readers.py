@@ -44,7 +44,7 @@ RawRows = Iterator[tuple[str, Any]]
 
 def is_plain_text(path: Path) -> bool:
     """Returns whether `path` is a file whose suffix is not a supported tabular format."""
-    return os.path.isfile(path) and _suffix(path) not in _READERS
+    return os.path.isfile(path) and suffix_of(path) not in _READERS
 
 
 def read_raw_rows(path: Path, split: str | None, report: RowReport) -> RawRows:
@@ -66,7 +66,7 @@ def read_raw_rows(path: Path, split: str | None, report: RowReport) -> RawRows:
         if path.is_dir():
             yield from _read_dataset(path, split, report)
         elif path.is_file():
-            yield from _unwrap_rows(_READERS[_suffix(path)](path), path, report)
+            yield from _unwrap_rows(_READERS[suffix_of(path)](path), path, report)
         else:  # Reading from a pipe would block.
             raise DataError(f"{path}: not a regular file; save its contents to a file first")
 
@@ -165,7 +165,8 @@ def _map_errors(path: Path, problem: str) -> Iterator[None]:
         raise DataError(f"{path}: {problem} ({reason:.200})") from None
 
 
-def _suffix(path: Path) -> str:
+def suffix_of(path: Path) -> str:
+    """Returns a file's suffix in lower case, ignoring a compression suffix such as .gz."""
     if path.suffix.lower() in _COMPRESSED_SUFFIXES:
         path = path.with_suffix("")
     return path.suffix.lower()

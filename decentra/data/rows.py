@@ -4,7 +4,9 @@ This is the entry point for loading `--data`. `readers` parses the files, and `n
 each row to a chat, a prompt with a completion, or plain text. Nothing is cached.
 
 An unreadable file is an error if the user specified it explicitly. Unreadable files inside a folder
-are skipped and recorded in the `RowReport`.
+are skipped and recorded in the `RowReport`, as are files that are not documents, source code or
+tables. A document that contains a private key or an invite counts as unreadable, and a table's row
+that contains one is skipped.
 """
 
 from __future__ import annotations
@@ -16,18 +18,21 @@ from typing import Any
 
 from decentra.config import ColumnMap
 from decentra.data.columns import check_columns, is_unrelated
+from decentra.data.credentials import find_credential
+from decentra.data.file_types import TEXT_SUFFIXES
 from decentra.data.files import check_locations, is_saved_dataset, split_location, walk
 from decentra.data.normalize import (
     DataRow,
     find_non_votes,
     normalize_row,
 )
-from decentra.data.readers import is_plain_text, read_card, read_passages, read_raw_rows
-from decentra.data.report import RowReport, add_to_tally
+from decentra.data.readers import is_plain_text, read_card, read_passages, read_raw_rows, suffix_of
+from decentra.data.report import RowReport, Tally, add_to_tally
 from decentra.data.splits import find_evaluation_files, mentions_evaluation
 from decentra.errors import DataError
 
 NUM_SAMPLE_ROWS = 100  # The columns of a file are detected from this many initial rows.
+MAX_CREDENTIAL_CHARACTERS = 4096  # The overlap when consecutive passages are searched.
 _SPREADSHEET_SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
 
 
@@ -118,7 +123,12 @@ def _keep_usable(
     row_files: list[Path] = []
     text_files: list[Path] = []
     table_error: DataError | None = None
+    other_types: dict[str, Tally] = {}
     for path in paths:
+        suffix = suffix_of(path)
+        if is_plain_text(path) and suffix not in TEXT_SUFFIXES and not _is_table(path):
+            add_to_tally(other_types, f"{suffix:.20}" if suffix else "no suffix", str(path))
+            continue
         try:
             next(_read_source(path, None, RowReport(), columns, needs_text))
         except DataError as error:
@@ -127,6 +137,9 @@ def _keep_usable(
                 table_error = table_error or error
         else:
             (text_files if is_plain_text(path) else row_files).append(path)
+    for suffix, tally in other_types.items():
+        reason = f"not a text document, source code or table ({suffix}: {tally.num_rows})"
+        report.unread[reason] = tally
     if not row_files and table_error is not None:
         raise table_error
     if not row_files:
@@ -176,12 +189,31 @@ def _read_source(
     check_columns(str(path), cells, columns, needs_text=needs_text)
     non_votes = find_non_votes(objects, columns)
     for place, raw in chain(sample, raw_rows):
-        yield normalize_row(raw, f"{path}, {place}", columns, non_votes)
+        row = normalize_row(raw, f"{path}, {place}", columns, non_votes)
+        if credential := find_credential(row.values):
+            row = DataRow(row.origin, skip_reason=_describe_credential(credential))
+        yield row
+
+
+def _describe_credential(credential: str) -> str:
+    return f"contains {credential}, which is never trained on"
+
+
+def _check_document(path: Path) -> None:
+    """Raises DataError if a text file is empty, or contains a private key or an invite."""
+    has_text = False
+    previous_end = ""
+    for passage in read_passages(path):
+        if credential := find_credential(previous_end + passage):
+            raise DataError(f"{path}: {_describe_credential(credential)}; remove it from the file")
+        previous_end = passage[-MAX_CREDENTIAL_CHARACTERS:]
+        has_text = has_text or not passage.isspace()
+    if not has_text:
+        raise DataError(f"{path}: the file is empty")
 
 
 def _read_document(path: Path) -> Iterator[DataRow]:
-    if not any(passage.strip() for passage in read_passages(path)):
-        raise DataError(f"{path}: the file is empty")
+    _check_document(path)
     line_number = 1
     for index, (passage, following) in enumerate(pairwise(chain(read_passages(path), [""]))):
         yield DataRow(
