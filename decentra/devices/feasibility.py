@@ -16,6 +16,7 @@ from decentra.config import Manifest, bytes_per_s
 from decentra.config.sections import MAX_COUNT, MIN_PRETRAINING_ROUNDS
 from decentra.config.sft import MEASURED_ROUND_STEPS
 from decentra.devices import forecast
+from decentra.devices.plan import allowed_bits
 from decentra.devices.run_forecast import count_passes, forecast_run
 from decentra.protocol.stages import advise_on_few_rounds
 from decentra.runtime.units import (
@@ -60,7 +61,7 @@ def _smallest_workload(manifest: Manifest, num_experts: int) -> forecast.Workloa
     return forecast.Workload(
         num_experts,
         step_tokens=manifest.max_length,
-        bits=manifest.model.bits or min(manifest.model.size.possible_bits, default=4),
+        bits=min(allowed_bits(manifest, None, has_accelerator=True)),
         place="host",
         is_checkpointed=True,
         has_accelerator=True,
@@ -104,7 +105,7 @@ def _check_gpu(manifest: Manifest) -> str:
         remedy = f"Use --num-experts {share} with --peers {num_peers} or more"
     elif manifest.model.is_pretrained and not manifest.is_adapter:
         remedy += ", or omit --full to train an adapter"
-    elif (manifest.model.bits or 0) > 4:
+    elif _smallest_workload(manifest, 0).bits > 4 and not manifest.model.size.possible_bits:
         remedy += ", or --bits 4"
     return (
         f"the model is too large for gaming GPUs: each peer needs {format_gib(needed_bytes)} of "

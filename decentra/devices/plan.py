@@ -5,10 +5,11 @@ performs no I/O. It selects the first configuration that fits in free memory, ap
 savings in order:
 
 1. Use activation checkpointing and smaller micro-batches with gradient accumulation.
-2. Reduce the precision of frozen weights, unless the run specifies a precision.
+2. Reduce the precision of frozen weights, unless the run specifies a precision. In fine-tuning with
+   several peers, 4 bits are used only on request (see `allowed_bits`).
 3. With multiple ranks, shard the model with FSDP2 instead of replicating it with DDP.
 4. With a single rank, offload frozen experts to CPU memory, and then to memory-mapped files.
-   Offloaded experts use the lowest bit width because every pass copies them to the device.
+   Offloaded experts use the lowest allowed bit width because every pass copies them to the device.
 
 The batch size per rank and step is set by the run and does not depend on the micro-batch size.
 
@@ -209,11 +210,10 @@ def best_workload(machine: Machine, manifest: Manifest, request: PlanRequest) ->
 def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) -> int:
     """Returns the number of experts for a new peer: the run's default, or fewer to fit in memory.
 
-    Training fewer experts is preferred to offloading. It is also preferred to 4-bit quantization if
-    that would hurt the run's accuracy. If experts are assigned permanently, the minimum is an even
-    split across peers, so that every expert has an owner. Otherwise, the minimum is one group of
-    experts that are assigned together. If the minimum does not fit either, this function returns
-    the run's default and `plan_device` raises an error.
+    Training fewer experts is preferred to offloading. If experts are assigned permanently, the
+    minimum is an even split across peers, so that every expert has an owner. Otherwise, the minimum
+    is one group of experts that are assigned together. If the minimum does not fit either, this
+    function returns the run's default and `plan_device` raises an error.
     """
     num_usual = manifest.experts_per_peer
     if manifest.placement.has_fixed_shares:
@@ -227,21 +227,17 @@ def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) ->
 def preferred_shares(
     machine: Machine, manifest: Manifest, request: PlanRequest, sizes: Iterable[int]
 ) -> dict[int, Workload]:
-    """Returns the best of the given expert counts, each mapped to its workload.
+    """Returns the expert counts that fit in memory, each mapped to its workload.
 
-    Counts that need no offloading rank first, followed by counts that avoid harmful 4-bit
-    quantization. All counts that tie for the best rank are returned.
+    If some counts need no offloading, only those are returned.
     """
     workloads = {}
-    merits = {}
     for size in sizes:
         workload = best_workload(machine, manifest, replace(request, num_experts=size))
         if workload is not None:
-            has_enough_bits = workload.bits > 4 or not manifest.is_sensitive_to_bits
-            merits[size] = (workload.place == "device", has_enough_bits)
             workloads[size] = workload
-    best_merit = max(merits.values(), default=None)
-    return {size: workload for size, workload in workloads.items() if merits[size] == best_merit}
+    on_device = {size: each for size, each in workloads.items() if each.place == "device"}
+    return on_device or workloads
 
 
 def needs_single_rank(machine: Machine, manifest: Manifest, request: PlanRequest) -> bool:
@@ -380,8 +376,7 @@ def _layouts(
     manifest: Manifest, request: PlanRequest, num_ranks: int, accelerators: list[Accelerator]
 ) -> Iterator[tuple[Place, Strategy, int]]:
     """Yields (frozen expert placement, strategy, bit width) tuples in order of preference."""
-    wanted_bits = request.bits or manifest.model.bits
-    all_bits = possible_bits(manifest.model.size, wanted_bits, has_accelerator=bool(accelerators))
+    all_bits = allowed_bits(manifest, request.bits, has_accelerator=bool(accelerators))
     if num_ranks == 1:
         for bits in all_bits:
             yield "device", "single", bits
@@ -405,6 +400,24 @@ def _has_packed_base(manifest: Manifest, bits: int) -> bool:
     """Returns whether an adapter's base model is in a format that FSDP2 cannot shard."""
     is_quantized = bits < 16 or bool(manifest.model.size.possible_bits)
     return manifest.is_adapter and (is_quantized or manifest.has_experts)
+
+
+def allowed_bits(manifest: Manifest, own_bits: int | None, *, has_accelerator: bool) -> list[int]:
+    """Returns the bit widths that the planner may choose for a peer, highest first.
+
+    If only some peers fine-tune with 4 bits, the model gets much worse on their data. Unless the
+    run has a single peer, 4 bits therefore require the run's setting or the peer's `own_bits`.
+    """
+    wanted_bits = own_bits or manifest.model.bits
+    all_bits = possible_bits(manifest.model.size, wanted_bits, has_accelerator=has_accelerator)
+    if wanted_bits is None and needs_common_bits(manifest):
+        return [bits for bits in all_bits if bits > 4]
+    return all_bits
+
+
+def needs_common_bits(manifest: Manifest) -> bool:
+    """Returns whether the run expects several peers, of which all or none should use 4 bits."""
+    return manifest.is_sensitive_to_bits and manifest.stop.peers != 1
 
 
 def possible_bits(size: ModelSize, bits: int | None, *, has_accelerator: bool) -> list[int]:
@@ -441,8 +454,10 @@ def _bytes_on_device(manifest: Manifest, plan: DevicePlan) -> float:
 
 
 def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> ConfigError:
-    remedies = ["shorter rows"]
-    if (manifest.model.bits or 0) > 4:
+    remedies = ["shorter rows (--sft max_length=N truncates them)"]
+    if needs_common_bits(manifest) and smallest.workload.bits > 4:
+        remedies.append("4 bits on all peers (a new run with 'decentra init --bits 4')")
+    elif (manifest.model.bits or 0) > 4:
         remedies.append("a lower precision than the run's (--bits)")
     if manifest.model.size.expert_parameters:
         remedies.append("fewer experts (--num-experts)")
@@ -526,7 +541,7 @@ def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
     The peer evaluates on its own quantized weights, so its loss does not reveal the degradation.
     The experiments are in tests/bench/LOG.md.
     """
-    if not manifest.is_sensitive_to_bits:
+    if not needs_common_bits(manifest):
         return ""
     bits = plan.workload.bits
     run_bits = manifest.model.bits

@@ -100,7 +100,7 @@ def restart_with_fallback(
         raise TrainingError(
             f"{error}, and no device plan needs less memory. Close other programs, omit --bits, or "
             "use shorter sequences (--sft max_length=N) or, with 'join', fewer experts "
-            "(--num-experts)"
+            "(--num-experts). The organiser can also create the run with --bits 4"
         ) from error
     fallback = str(error.fallback)
     notice = f"{error}; restarting with a device plan that needs less memory"

@@ -101,7 +101,8 @@ def init(
         int | None,
         typer.Option(
             help="precision of all peers' frozen weights: 32, 16, 8 (experts only) or 4. "
-            "If any peer needs 4 bits, set 4. Default: the highest precision that fits on each peer"
+            "If any peer needs 4 bits, set 4. Default: the highest precision that fits on each "
+            "peer, but not 4 bits when several peers fine-tune"
         ),
     ] = None,
     rounds: Annotated[

@@ -8,6 +8,7 @@ import pytest
 
 from decentra.config import Manifest, ModelSize, ModelSpec
 from decentra.config.manifest import ADAPTER
+from decentra.config.sections import StopSpec
 from decentra.devices.forecast import peer_memory
 from decentra.devices.plan import Machine, PlanRequest, needs_single_rank, plan_device
 from decentra.errors import ConfigError
@@ -67,6 +68,10 @@ RUNS = {
 BOTH = ("cuda:0", "cuda:1")
 
 
+def with_peers(run: str, num_peers: int | None) -> Manifest:
+    return RUNS[run].model_copy(update={"stop": StopSpec(peers=num_peers)})
+
+
 @pytest.mark.parametrize(
     ("machine", "run", "devices", "precision", "strategy", "bits"),
     [
@@ -89,7 +94,7 @@ BOTH = ("cuda:0", "cuda:1")
 def test_a_machine_gets_a_plan_that_fits_and_keeps_the_batch(
     machine: str, run: str, devices: tuple[str, ...], precision: str, strategy: str, bits: int
 ) -> None:
-    plan = plan_device(MACHINES[machine], RUNS[run], PlanRequest())
+    plan = plan_device(MACHINES[machine], with_peers(run, 1), PlanRequest())
 
     assert (plan.devices, plan.precision, plan.strategy) == (devices, precision, strategy)
     assert plan.workload.bits == bits
@@ -104,7 +109,7 @@ def test_a_machine_gets_a_plan_that_fits_and_keeps_the_batch(
 @pytest.mark.parametrize(
     ("run", "bits", "is_told"),
     [
-        ("8B adapter", None, True),
+        ("8B adapter", 4, True),
         ("1B adapter", 4, True),
         ("1B adapter", None, False),
         ("1B full", 4, False),
@@ -115,6 +120,16 @@ def test_a_peer_with_frozen_weights_in_4_bits_is_warned_of_peers_with_more(
 ) -> None:
     plan = plan_device(MACHINES["RTX 3060"], RUNS[run], PlanRequest(bits=bits))
     assert any("init --bits 4" in reason for reason in plan.reasons) == is_told
+
+
+@pytest.mark.parametrize("num_peers", [None, 2])
+def test_one_of_several_peers_gets_4_bits_only_if_the_run_sets_them(num_peers: int | None) -> None:
+    run = with_peers("8B adapter", num_peers)
+    with pytest.raises(ConfigError, match="decentra init --bits 4"):
+        plan_device(MACHINES["RTX 3060"], run, PlanRequest())
+
+    quantized = run.model_copy(update={"model": run.model.model_copy(update={"bits": 4})})
+    assert plan_device(MACHINES["RTX 3060"], quantized, PlanRequest()).workload.bits == 4
 
 
 def test_the_micro_batch_shrinks_before_frozen_weights_lose_bits() -> None:
@@ -174,10 +189,14 @@ def test_main_memory_must_hold_the_model_that_each_rank_builds() -> None:
         plan_device(as_a_rank_sees_it, run, PlanRequest(num_ranks=8, num_local_ranks=8))
 
 
-@pytest.mark.parametrize(("bits", "last_bits"), [(None, 4), (16, 16)])
+@pytest.mark.parametrize(
+    ("num_peers", "bits", "last_bits"), [(1, None, 4), (1, 16, 16), (2, None, 16)]
+)
 @pytest.mark.parametrize("machine", ["RTX 3060", "T4", "MacBook 64", "Slurm"])
-def test_fallbacks_need_ever_less_memory(machine: str, bits: int | None, last_bits: int) -> None:
-    run = RUNS["3B adapter"]
+def test_fallbacks_need_ever_less_memory(
+    machine: str, num_peers: int, bits: int | None, last_bits: int
+) -> None:
+    run = with_peers("3B adapter", num_peers)
     request = PlanRequest(bits=bits, num_ranks=1)
     plan = plan_device(MACHINES[machine], run, request)
     assert plan.workload.bits == 16
@@ -192,7 +211,7 @@ def test_fallbacks_need_ever_less_memory(machine: str, bits: int | None, last_bi
 
 @pytest.mark.parametrize(("machine", "gib"), [("T4", 1.75), ("MacBook 64", 1.75), ("Slurm", 0)])
 def test_attention_scores_count_without_flash_attention(machine: str, gib: float) -> None:
-    run = RUNS["8B adapter"]
+    run = with_peers("8B adapter", 1)
     request = PlanRequest(batch_size=4, length=1024, is_checkpointed=True)
     workload = plan_device(MACHINES[machine], run, request).workload
     with_flash = peer_memory(run, replace(workload, scores_per_token=0))
@@ -243,4 +262,5 @@ def test_two_cards_get_one_rank_if_only_offloading_fits(
     model = ModelSpec(size=size, is_pretrained=True, num_experts=128)
     mixture = Manifest(name="a", model=model, files=dense.files)
     machine = Machine(60 * GIB, cards("card", free_gib, free_gib))
+    assert plan_device(machine, mixture, PlanRequest(num_ranks=1)).workload.bits >= 8
     assert needs_single_rank(machine, mixture, PlanRequest(num_ranks=num_ranks)) == is_single

@@ -149,7 +149,7 @@ def test_frozen_experts_lose_bits_before_they_leave_the_device(
 ) -> None:
     request = PlanRequest(batch_size=1, is_checkpointed=True)
     workload = Workload(manifest.experts_per_peer, 1024, is_checkpointed=True, has_accelerator=True)
-    for bits, place in [(16, "device"), (8, "device"), (4, "device"), (4, "host"), (4, "disk")]:
+    for bits, place in [(16, "device"), (8, "device"), (8, "host"), (8, "disk")]:
         need = peer_memory(manifest, replace(workload, bits=bits, place=place))
         gpu = Accelerator("cuda:0", "GPU", ceil(need.device_bytes / USABLE_DEVICE_FRACTION))
         chosen = plan_device(Machine(ceil(need.host_bytes), (gpu,)), manifest, request).workload

@@ -113,7 +113,7 @@ def test_the_device_has_the_current_layer_and_the_next_one_and_none_that_is_outd
 def test_qwen3_30b_on_a_gaming_card_is_offloaded_in_4_bits() -> None:
     four_micro_batches = {"per_device_train_batch_size": 16}
     manifest = adapter_run("Qwen3-30B-A3B").model_copy(update={"sft": four_micro_batches})
-    plan = plan_device(GAMING_PC, manifest, PlanRequest())
+    plan = plan_device(GAMING_PC, manifest, PlanRequest(bits=4))
     assert (plan.workload.bits, plan.workload.place) == (4, "host")
     assert any("each step fetches up to 130.5 GB" in reason for reason in plan.reasons)
 
