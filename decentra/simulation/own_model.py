@@ -60,7 +60,7 @@ def simulate(
     personal (not averaged) tensors.
 
     Args:
-        run: A run folder created by `Swarm.create(folder, model, rounds=N)`. It is not modified.
+        run: A run folder created by `Swarm.create(folder, model)`. It is not modified.
         model: The model that the run was created with.
         train: The training datasets, keyed by peer name.
         test: The test datasets for some or all of the peers, keyed by peer name.

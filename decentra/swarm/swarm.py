@@ -69,6 +69,7 @@ UNCHECKED_OPTIMIZER = (
     "weights. Such optimizers (Lookahead, schedule-free) overwrite the other peers' updates. To "
     "enable the check, use Swarm(invite, model, [optimizer])"
 )
+ENDLESS_ADVICE = 'If the loop has no fixed length, use Swarm.create(..., mode="async")'
 NO_BATCHES_ADVICE = (
     "If the loader has no batches, add data, reduce the batch size or set drop_last=False"
 )
@@ -221,10 +222,10 @@ class Swarm:
         Args:
             folder: The directory for the new run.
             model: The model to train. Its current weights initialise the global model.
-            mode: With "sync", each round waits for local steps from every peer. Use this mode if
-                the peers have different data. With "async", peers do not wait for each other, and
-                the model forgets the data of a peer that finishes early. Default: "sync" if
-                `rounds` is given, otherwise "async".
+            mode: With "sync", the default, each round waits for local steps from every peer, so the
+                model learns all peers' data whatever their speeds. With "async", peers do not wait
+                for each other, and the model forgets the data of a peer that finishes early. Use
+                it for loops without a fixed length, or if all peers have similar data.
             peers: The number of peers that must join before any deltas are merged.
             rounds: The number of rounds. Default: 20 in a sync run, and unlimited in an async run.
             inner_steps: The number of local steps between two rounds of an async run. Default: 50,
@@ -261,7 +262,6 @@ class Swarm:
             parameters=parameters,
             personal=personal,
             experts=experts,
-            default_mode="async" if rounds is None else "sync",
             inner_steps=inner_steps,
             settings=merge_settings(options, settings or {}),
             files=collect_model_files(model, tokenizer),
@@ -670,7 +670,8 @@ class Swarm:
             raise ConfigError(
                 f"all rounds of the run are complete after the {self._sliced_steps} steps of the "
                 "first swarm.batches call. If the loop calls it once per epoch, use "
-                "Swarm(..., total_steps=epochs * len(loader)), and create the run again"
+                "Swarm(..., total_steps=epochs * len(loader)), and create the run again. "
+                f"{ENDLESS_ADVICE}"
             )
         if not self._has_warned_of_end:
             warnings.warn(f"swarm.batches yields no more batches: {self.reason}", stacklevel=3)
@@ -837,7 +838,8 @@ class Swarm:
         if self._lacks_total:
             raise ConfigError(
                 "a synchronous run needs each peer's total number of steps: use "
-                "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N)"
+                "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N). "
+                f"{ENDLESS_ADVICE}"
             )
         if self._followed_offset not in (None, session.pace.step_offset):
             self._followed_offset = session.pace.step_offset

@@ -88,10 +88,10 @@ def small_model(*, is_tied: bool = False) -> nn.Module:
 
 
 def default_run(model: nn.Module) -> Run:
-    """Returns the run that `Swarm.create` makes of a model."""
+    """Returns the async run that `Swarm.create` makes of a model."""
     with tempfile.TemporaryDirectory() as root:
         folder = Path(root) / "run"
-        manifest = create_custom_run(folder, model, files={})
+        manifest = create_custom_run(folder, model, files={}, settings={"mode": "async"})
         return Run(manifest, RunDir(folder).layout(manifest))
 
 

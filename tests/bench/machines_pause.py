@@ -146,7 +146,7 @@ def measure(folder: Path, *, is_quick: bool) -> dict[str, Any]:
     width = QUICK_WIDTH if is_quick else WIDTH
     run = RunDir(folder / "run")
     decentra.Swarm.create(
-        run.root, make_model(width), inner_steps=4, settings=parse_settings(SETTINGS)
+        run.root, make_model(width), mode="async", inner_steps=4, settings=parse_settings(SETTINGS)
     )
     with Launcher(folder) as launcher:
         _, invite = launcher.start_host(run)

@@ -67,7 +67,7 @@ def train(
     options: dict[str, Any] = {"rounds": 2} if mode == "sync" else {"inner_steps": 2}
     options |= model.create_options()
     folder = cluster.root / "run"
-    Swarm.create(folder, model, peers=NUM_PEERS, settings=SETTINGS[mode], **options)
+    Swarm.create(folder, model, mode=mode, peers=NUM_PEERS, settings=SETTINGS[mode], **options)
     invite = cluster.invite_of(cluster.host(RunDir(folder)).start())
 
     drawn_loops.write_plans(cluster.root, model_plan, loop_plan)

@@ -92,7 +92,12 @@ def create_and_serve(
 ) -> HostedRun:
     folder = cluster.root / "run"
     decentra.Swarm.create(
-        folder, model, inner_steps=inner_steps, settings=parse_settings(settings), **options
+        folder,
+        model,
+        mode="async",
+        inner_steps=inner_steps,
+        settings=parse_settings(settings),
+        **options,
     )
     return serve(cluster)
 

@@ -91,7 +91,7 @@ class Loops:
         options: dict[str, Any] = {"rounds": 4}  # a tiny loop would end before an async round
         if not is_tiny:
             settings = parse_settings(["rounds.up=1gbit", "rounds.min_interval_s=0"])
-            options = {"inner_steps": inner_steps, "settings": settings}
+            options = {"mode": "async", "inner_steps": inner_steps, "settings": settings}
         decentra.Swarm.create(cluster.root / "run", model, peers=num_peers, **options)
         self.model_bytes = 4 * model.num_parameters()
         self.invite = serve(cluster)

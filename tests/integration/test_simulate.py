@@ -207,7 +207,7 @@ def test_no_arm_gets_the_statistics_or_the_stored_result_of_another() -> None:
 
 def test_a_sum_is_refused_in_an_async_run_also_as_an_instance() -> None:
     model = torch.nn.Linear(64, 10)
-    Swarm.create("run", model, settings={"stop": {"rounds": 2}})
+    Swarm.create("run", model, mode="async", rounds=2)
     with pytest.raises(ConfigError, match="only for sync runs"):
         simulate_digits(model, outer_optimizer=AdaptiveSum())
 

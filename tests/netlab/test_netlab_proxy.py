@@ -97,7 +97,7 @@ def test_the_commands_work_through_the_proxy(office: Office, tmp_path: Path, mod
 def test_an_own_loop_trains_through_the_proxy_across_a_restart_of_the_host(
     office: Office, tmp_path: Path
 ) -> None:
-    decentra.Swarm.create(tmp_path / "run", plain_loop.make_model())
+    decentra.Swarm.create(tmp_path / "run", plain_loop.make_model(), mode="async")
     host, invite = office.host(tmp_path / "run")
     office.start(office.cluster.script(Path(plain_loop.__file__), "loop", invite, "anna"))
     office.cluster.wait_for_rounds(host, 2, DEADLINE_S)

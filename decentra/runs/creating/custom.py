@@ -17,7 +17,6 @@ from pathlib import Path
 from torch import Tensor, nn
 
 from decentra.config import Manifest, ModelSize, RunKind, Settings, merge_settings, parse_config
-from decentra.config.manifest import Mode
 from decentra.deltas.fragments.flatten import flatten
 from decentra.deltas.fragments.layout import module_of_custom_parameter
 from decentra.deltas.fragments.unshared import (
@@ -59,7 +58,6 @@ def create_custom_run(
     parameters: Iterable[Tensor] | None = None,
     personal: Personal = (),
     experts: str | None = None,
-    default_mode: Mode = "async",
     inner_steps: int | None = None,
     settings: Settings | None = None,
 ) -> Manifest:
@@ -72,8 +70,7 @@ def create_custom_run(
         parameters: The parameters that peers share. Defaults to all that require a gradient.
         personal: The tensors that stay local to each peer. See `assign_roles`.
         experts: The name of the modules that contain the experts of an MoE model.
-        default_mode: "sync" or "async". Used if the settings do not specify a mode.
-        inner_steps: The number of local optimizer steps per round.
+        inner_steps: The number of local optimizer steps per round of an async run.
         settings: Manifest fields that override the folder's run.toml and the defaults.
 
     Raises:
@@ -103,7 +100,7 @@ def create_custom_run(
     options = {} if inner_steps is None else {"rounds": {"inner_steps": inner_steps}}
     is_adapter = 2 * num_trained < count_parameters(model) - num_personal
     given = read_settings(run, None, options, settings or {})
-    chosen = with_mode(given, default_mode, default_epochs=1)
+    chosen = with_mode(given, "sync", default_epochs=1)
     early = parse_early_manifest(chosen)
     usual = defaults.adapter(num_trained, early) if is_adapter else defaults.ALL_WEIGHTS
     merged = merge_settings(

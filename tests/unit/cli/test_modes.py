@@ -53,9 +53,9 @@ def test_an_option_needs_the_mode_that_its_error_names(
 @pytest.mark.parametrize(
     ("arguments", "mode"),
     [
-        ({}, "async"),
+        ({}, "sync"),
         ({"rounds": 4}, "sync"),
-        ({"mode": "sync"}, "sync"),
+        ({"mode": "async"}, "async"),
         ({"mode": "async", "rounds": 4}, "async"),
     ],
 )
@@ -68,4 +68,4 @@ def test_the_mode_of_an_own_model(arguments: dict[str, Any], mode: str, tmp_path
 
 def test_inner_steps_do_not_fit_a_sync_run(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match='mode="async"'):
-        Swarm.create(tmp_path, torch.nn.Linear(4, 4), mode="sync", inner_steps=5)
+        Swarm.create(tmp_path, torch.nn.Linear(4, 4), inner_steps=5)

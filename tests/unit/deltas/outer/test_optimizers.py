@@ -126,7 +126,10 @@ def test_the_example_adds_an_optimizer_from_outside(
 def test_a_setting_without_effect_is_refused(tmp_path: Path, setting: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         decentra.Swarm.create(
-            tmp_path / "run", torch.nn.Linear(4, 4), settings=parse_settings([setting])
+            tmp_path / "run",
+            torch.nn.Linear(4, 4),
+            mode="async",
+            settings=parse_settings([setting]),
         )
     assert not (tmp_path / "run").exists()
 
