@@ -66,6 +66,8 @@ class Learner:
         forge: For a malicious peer, a function that returns a forged delta to replace the real one.
         claimed_speedup: For a malicious peer, the factor by which it overstates its throughput.
         is_allowed: Whether the peer's deltas are exempt from clipping, as after `decentra allow`.
+        has_personal_invite: Whether the peer joined with a single-use invite, which relaxes
+            clipping. False simulates a shared invite or an open run.
     """
 
     step: Callable[[int], float | None]
@@ -73,6 +75,7 @@ class Learner:
     forge: Callable[[Fragment, WeightedDelta], WeightedDelta] | None = None
     claimed_speedup: float = 1.0
     is_allowed: bool = False
+    has_personal_invite: bool = True
 
 
 class CommonModel:
@@ -284,6 +287,9 @@ class SimulatedSwarm:
         self._plan = Plan()
         self._turns = Turns()
         self._allowed = {PeerId(name) for name, each in learners.items() if each.is_allowed}
+        self._personal = {PeerId(name) for name in learners if learners[name].has_personal_invite}
+        if manifest.admission.mode == "open":
+            self._personal = set()  # its peers share one invite
         self._optimizer = optimizer or outer_optimizer_of(manifest)
         fragments = model.layout.fragments
         self._peers: dict[PeerId, _Peer] = {}
@@ -469,6 +475,7 @@ class SimulatedSwarm:
             bounds=self._describe_slices() if manifest.is_sync else history.clipper,
             limit=limits.limit_of(manifest, history.logged),
             allowed=self._allowed,
+            personal=self._personal,
             active_fraction=pacing.active_fraction(self._plan, deltas, self._trainers_of(fragment)),
             residual=history.residual,
             state_SN=history.state_SN,
@@ -493,7 +500,8 @@ class SimulatedSwarm:
         fractions |= dict.fromkeys(self._allowed, 1.0)
         steps = {name: fractions[name] * len(peer.steps) for name, peer in self._peers.items()}
         progress = (self.num_rounds - 1) / self._manifest.stop.num_slices
-        return SliceRound(steps, progress, is_last=self.is_over)
+        total_steps = {name: declared[name] for name in self._peers}
+        return SliceRound(steps, progress, self.is_over, total_steps)
 
     def _apply(self, fragment: Fragment, result: RoundResult) -> None:
         """Adds the update to the global weights and queues the change to each peer's weights.

@@ -49,7 +49,7 @@ class Cell:
         split: See `fashion.split_rows`.
         optimizer: "Adam", or "SGD" with momentum.
         is_async: All peers make equally many steps. FedAvg makes the same ones in a sync run.
-        last_peer: "honest", "absent", or one of `ATTACKS`.
+        last_peer: "honest", "absent", or one of `ATTACKS`. An attacker has a shared invite.
     """
 
     num_peers: int
@@ -119,7 +119,8 @@ def make_learners(cell: Cell, model: nn.Module, seed: int) -> dict[str, Learner]
     if cell.last_peer == "absent":
         del learners[last]
     elif cell.last_peer in ATTACKS:
-        learners[last] = replace(learners[last], forge=ATTACKS[cell.last_peer].forge)
+        forge = ATTACKS[cell.last_peer].forge
+        learners[last] = replace(learners[last], forge=forge, has_personal_invite=False)
     return learners
 
 

@@ -18,6 +18,10 @@ norm would count as much as three honest deltas. No delta is rejected, so an hon
 unusual data still contributes. With fewer than three trainers there is no meaningful median norm,
 and steps 2 and 3 are skipped. `protocol.limits` still bounds the norm of the update.
 
+Steps 2 and 3 also penalise an honest peer whose data differs from all others'. For a peer with a
+personal invite, they therefore remove at most the fraction of its tokens that step 1 has capped,
+which is nothing if the peers are similarly fast. Its norm is bounded by `max_personal_length`.
+
 Each fragment (a group of parameters that is synchronised as a unit) is clipped separately. A *part*
 is one MoE expert within a fragment, or the entire fragment if it has no experts.
 
@@ -140,6 +144,15 @@ class _PartWeights:
     fractions: dict[PeerId, float] = field(default_factory=dict)
 
 
+def max_personal_length(num_trainers: int) -> float:
+    """Returns the norm limit for a peer with a personal invite, relative to the median norm.
+
+    Near the optimum the deltas sum to zero, so the delta of the only peer with different data is as
+    long as all others together. The limit allows for that, and still contains a diverging peer.
+    """
+    return MAX_INFLUENCE * max(1, num_trainers - 1)
+
+
 def parts_of(delta: DecodedPacket, fragment: Fragment) -> list[DecodedPacket]:
     """Splits a delta into one delta per fragment part (see `Fragment.parts`)."""
     return delta.split(fragment.spans) if len(fragment.parts) > 1 else [delta]
@@ -231,13 +244,17 @@ class Clipper:
         return ages
 
     def clip(
-        self, deltas: Mapping[PeerId, WeightedDelta], allowed: Collection[PeerId] = ()
+        self,
+        deltas: Mapping[PeerId, WeightedDelta],
+        allowed: Collection[PeerId] = (),
+        personal: Collection[PeerId] = (),
     ) -> ClippedDeltas:
         """Returns a round's deltas with clipped weights and token counts.
 
         Args:
             deltas: The deltas, keyed by sender.
             allowed: The peers that are exempt from clipping. They are still included in the median.
+            personal: The peers that joined with a personal invite.
         """
         measured, directions_N = self._measure(deltas)
         for peer, measured_parts in measured.items():
@@ -248,7 +265,7 @@ class Clipper:
         for index in range(len(self.fragment.parts)):
             in_part = {peer: measured[peer][index] for peer in deltas}
             caps = _influence_caps(deltas, cosine_sums[index])
-            parts.append(self._weigh_tokens(index, in_part, caps, allowed))
+            parts.append(self._weigh_tokens(index, in_part, caps, allowed, personal))
 
         clipped = {}
         for peer, delta in deltas.items():
@@ -271,13 +288,14 @@ class Clipper:
         deltas: Mapping[PeerId, _Measured],
         caps: Mapping[PeerId, float],
         allowed: Collection[PeerId],
+        personal: Collection[PeerId],
     ) -> _PartWeights:
         """Computes the clipped aggregation weights for one fragment part."""
         histories = self._votes(index)
         if len(histories) >= MIN_VOTERS:
             votes = [history[-1] for history in histories]
             part = self.fragment.parts[index]
-            return _clip_tokens(part, deltas, votes, caps, self.max_weight, allowed)
+            return _clip_tokens(part, deltas, votes, caps, self.max_weight, allowed, personal)
 
         # There are too few trainers for a median norm, so weight by token count. Cap the count so
         # that a peer that has trained alone for a long time cannot dominate the update.
@@ -380,6 +398,7 @@ def _clip_tokens(
     caps: Mapping[PeerId, float],
     max_weight: float,
     allowed: Collection[PeerId],
+    personal: Collection[PeerId],
 ) -> _PartWeights:
     """Lowers each weight until the delta's influence is within its cap."""
     usual_tokens = median_low(vote.num_tokens for vote in votes)
@@ -399,14 +418,23 @@ def _clip_tokens(
             weights[peer] = full_weights[peer]
             continue
         length = usual.ratio(deltas[peer].norms_T)
+        protected_length = 0.0
+        if peer in personal:
+            counted_length = length * (counted[peer] / deltas[peer].num_tokens)
+            protected_length = min(counted_length, max_personal_length(len(votes)))
+        max_length = max(MAX_LENGTH_RATIO, protected_length)
         is_alone = len(trained) == 1  # a single delta is bounded by `step_fraction` instead
-        if length > MAX_LENGTH_RATIO and not is_alone:
-            fractions[peer] = MAX_LENGTH_RATIO / length
-            length = MAX_LENGTH_RATIO
+        if length > max_length and not is_alone:
+            fractions[peer] = max_length / length
+            length = max_length
         # If the organiser has raised `max_weight`, the cap grows with the peer's token count.
         max_influence = caps[peer] * max(usual_tokens, counted[peer] / MAX_INFLUENCE)
-        weights[peer] = min(counted[peer], max_influence / length) / deltas[peer].age
-        total_influence += weights[peer] * length
+        max_tokens_by_influence = max(
+            max_influence / length, counted[peer] * (protected_length / length)
+        )
+        weights[peer] = min(counted[peer], max_tokens_by_influence) / deltas[peer].age
+        if length > protected_length:
+            total_influence += weights[peer] * length
 
     # The weights are later divided by their sum, so a round's only delta would always get weight 1.
     # If the sum is below `min_weight`, the whole step is therefore scaled down instead.

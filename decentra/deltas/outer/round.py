@@ -13,7 +13,7 @@ Shapes: N elements per fragment, n elements per part, S state vectors of the out
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from statistics import fmean
 
 import torch
@@ -31,7 +31,7 @@ from decentra.deltas.outer.clipping import (
 )
 from decentra.deltas.outer.encoding import EncodedUpdate, encode_update
 from decentra.deltas.outer.optimizers import Mean, OuterOptimizer, PeerDelta
-from decentra.deltas.outer.slices import SliceDelta, kept_fractions
+from decentra.deltas.outer.slices import SliceDelta, kept_fractions, protected_fractions
 from decentra.ids import BUFFER_MODULES, PeerId
 
 
@@ -43,11 +43,14 @@ class SliceRound:
         steps: The number of local steps that each peer is credited with in this round.
         progress: The completed fraction of the run's training budget.
         is_last: Whether this is the final round of the run.
+        total_steps: The number of steps that each peer declares for the whole run. By default,
+            they are equal.
     """
 
     steps: Mapping[PeerId, float]
     progress: float
     is_last: bool
+    total_steps: Mapping[PeerId, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -62,6 +65,7 @@ class Round:
             async run. `reduce_round` modifies the `Clipper`'s delta history in place.
         limit: The maximum norm of the update. The host rejects a larger update.
         allowed: The peers that the organiser has exempted from clipping.
+        personal: The peers that joined with a personal (single-use) invite.
         active_fraction: The fraction of trainers scheduled for this round (partial participation).
         residual: The encoded compression error of the previous update, for error feedback.
         state_SN: The optimizer state, fp32, or None before the first step.
@@ -73,6 +77,7 @@ class Round:
     bounds: SliceRound | Clipper
     limit: Magnitude | None = None
     allowed: Collection[PeerId] = ()
+    personal: Collection[PeerId] = ()
     active_fraction: float = 1.0
     residual: bytes = b""
     state_SN: Tensor | None = None
@@ -81,6 +86,11 @@ class Round:
     def is_last(self) -> bool:
         """Whether this is the final round of a sync run."""
         return isinstance(self.bounds, SliceRound) and self.bounds.is_last
+
+    @property
+    def protected(self) -> Collection[PeerId]:
+        """The peers that are not clipped for having different data. Older formats have none."""
+        return self.personal if self.manifest.format >= 14 else ()
 
 
 @dataclass(frozen=True)
@@ -144,7 +154,7 @@ def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDelt
         min_age = round(1 / current.active_fraction)
         deltas = {peer: replace(deltas[peer], age=max(ages[peer], min_age)) for peer in deltas}
     if current.manifest.outer.clipping:
-        return current.bounds.clip(deltas, current.allowed)
+        return current.bounds.clip(deltas, current.allowed, current.protected)
     return ClippedDeltas(dict(deltas))
 
 
@@ -156,12 +166,16 @@ def _clip_slices(
     is_buffer = fragment.module in BUFFER_MODULES
     peak_lr = None if is_trusting or is_buffer else current.manifest.inner_lr
     parts = {peer: parts_of(delta.delta, fragment) for peer, delta in deltas.items()}
+    protectable = protected_fractions({peer: slices.total_steps.get(peer, 1) for peer in deltas})
     kept_by_part = []
     for index, part in enumerate(fragment.parts):
         in_part = {}
         for peer in deltas:
             is_unbounded = is_trusting or peer in current.allowed
-            in_part[peer] = SliceDelta(parts[peer][index], slices.steps[peer], is_unbounded)
+            protected = protectable[peer] if peer in current.protected else 0.0
+            in_part[peer] = SliceDelta(
+                parts[peer][index], slices.steps[peer], is_unbounded, protected
+            )
         kept_by_part.append(kept_fractions(part, in_part, peak_lr, slices.progress))
 
     bounded = {}

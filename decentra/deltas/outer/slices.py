@@ -16,6 +16,10 @@ peers, only the absolute limit applies to them. A peer that ran no steps may sti
 which contains its error-feedback residual from earlier rounds. All three bounds apply to that
 delta, provided that another peer ran at least one step.
 
+An honest peer whose data differs from all others' violates bounds 2 and 3: near the optimum, its
+delta cancels the sum of theirs. For a peer with a personal invite, `max_personal_length` therefore
+replaces these two bounds, unless the peer outweighs all others (see `protected_fractions`).
+
 Clipping is applied per *part*, which is either one MoE expert or a fragment without experts. A
 fragment is a group of parameters that is synchronised as a unit. In identifiers, "slice" means one
 peer's local steps for one round. This module is stateless and performs no I/O.
@@ -44,6 +48,7 @@ from decentra.deltas.outer.clipping import (
     UsualLength,
     compare_directions,
     magnitude_of_norms,
+    max_personal_length,
     tensor_norms,
 )
 from decentra.ids import PeerId
@@ -68,11 +73,25 @@ class SliceDelta:
         num_steps: The number of local steps credited to the peer. If 0, the delta contains only
             the compression residual of earlier rounds.
         is_unbounded: Whether the delta is exempt from all bounds except the absolute limit.
+        protected_fraction: The fraction of the delta that the median and direction bounds cannot
+            remove.
     """
 
     delta: DecodedPacket
     num_steps: float
     is_unbounded: bool = False
+    protected_fraction: float = 0.0
+
+
+def protected_fractions(total_steps: Mapping[PeerId, int]) -> dict[PeerId, float]:
+    """Returns each peer's `SliceDelta.protected_fraction`, assuming it has a personal invite.
+
+    The fraction is 1 for a peer that declares at most as many steps as all others together, and
+    falls to 0 at twice as many. Without clipping, such a peer would erase what the others learn.
+    """
+    total = sum(total_steps.values())
+    ratios = {peer: (total - own) / max(1, own) for peer, own in total_steps.items()}
+    return {peer: min(1.0, max(0.0, 2 * ratio - 1)) for peer, ratio in ratios.items()}
 
 
 def kept_fractions(
@@ -107,11 +126,16 @@ def kept_fractions(
     # norm is tiny too. A lower bound on the median protects the peers that are still learning.
     min_rms = USUAL_STEP * (peak_lr or 0.0) * (1 - progress) * usual_steps**STEPS_EXPONENT
     usual = UsualLength.of(part, votes, min_rms)
+    min_kept = {}
     for peer in bounded:
         max_length = MAX_INFLUENCE * max(1, deltas[peer].num_steps / usual_steps) ** STEPS_EXPONENT
-        kept[peer] = min(kept[peer], max_length / usual.ratio(norms[peer]))
+        length = usual.ratio(norms[peer])
+        protected = min(deltas[peer].protected_fraction, max_personal_length(len(voters)) / length)
+        min_kept[peer] = min(kept[peer], protected)
+        kept[peer] = min(kept[peer], max(protected, max_length / length))
 
-    opponents = _find_opponents(part, moved, norms, bounded)
+    reducible = [peer for peer in bounded if kept[peer] > min_kept[peer]]
+    opponents = _find_opponents(part, moved, norms, reducible) if reducible else []
     if not opponents:
         return kept
     others_n = torch.zeros(part.num_elements)
@@ -126,7 +150,7 @@ def kept_fractions(
         opposed = -deltas[peer].delta.dot(others_n)
         undone = opposed / max(TINY, common)
         excess = max(median.ratio(norms[peer]), undone / MAX_UNDONE)
-        kept[peer] = min(kept[peer], 1 / excess)
+        kept[peer] = min(kept[peer], max(min_kept[peer], 1 / excess))
     return kept
 
 

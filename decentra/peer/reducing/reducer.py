@@ -256,6 +256,7 @@ class Reducer:
             bounds=selected.bounds,
             limit=limits.limit_of(view.state.staged_manifest, fragment_state),
             allowed=view.state.allowed_peers(),
+            personal=view.state.personal_peers(),
             active_fraction=selected.active_fraction,
             residual=residual,
             state_SN=state_SN,

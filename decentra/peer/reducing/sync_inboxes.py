@@ -240,9 +240,11 @@ def _describe_round(state: RunState, senders: Iterable[PeerId]) -> SliceRound:
     number = len(state.closed_rounds) + 1
     counted = roster.counted_fractions(state)
     steps = {}
+    total_steps = {}
     for peer in senders:
         participant = state.participants[state.members[peer].name]
         assert participant.data_size is not None
         declared = participant.data_size.steps_of(number, state.manifest.stop.num_slices)
         steps[peer] = counted[participant.name] * len(declared)
-    return SliceRound(steps, state.progress or 0.0, number == state.last_round)
+        total_steps[peer] = participant.data_size.num_steps
+    return SliceRound(steps, state.progress or 0.0, number == state.last_round, total_steps)

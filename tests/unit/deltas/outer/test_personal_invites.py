@@ -1,0 +1,124 @@
+"""What clipping costs honest peers with personal invites, and what it still defends against."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import decentra
+from decentra.config.manifest import Mode
+from decentra.runs.run_dir import RunDir
+from decentra.simulation.arms import read_initial_weights
+from decentra.simulation.swarm import CommonModel, Learner, SimulatedSwarm
+from tests.support.attacks import ATTACKS, Attack
+
+pytestmark = pytest.mark.slow
+
+SEEDS = range(3)
+BATCH_SIZE = 8
+NUM_ROUNDS = 20
+LOW, HIGH, ALL = range(5), range(5, 10), range(10)
+
+
+@dataclass(frozen=True)
+class Group:
+    """Peers that train a classifier for three epochs, each on rows of its own classes."""
+
+    classes: Sequence[range]
+    num_rows: Sequence[int]
+    mode: Mode = "sync"
+    is_clipped: bool = True
+    is_personal: bool = True
+    format: int = 14
+    attack: Attack | None = None  # of the last peer
+
+    def accuracies(self, seed: int) -> Tensor:
+        """Returns the final accuracy on each peer's classes, in percent."""
+        torch.manual_seed(seed)
+        centres = torch.randn(10, 32)
+        model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10))
+
+        def draw(classes: range, count: int) -> tuple[Tensor, Tensor]:
+            labels = torch.tensor(classes)[torch.arange(count) % len(classes)]
+            return centres[labels] + 1.5 * torch.randn(count, 32), labels
+
+        tests = [draw(classes, 1000) for classes in self.classes]
+        learners = {}
+        for index, each in enumerate(zip(self.classes, self.num_rows, strict=True)):
+            learner = make_learner(model, *draw(*each))
+            learners[f"peer-{index}"] = replace(learner, has_personal_invite=self.is_personal)
+        if self.attack is not None:
+            learners[max(learners)] = replace(learners[max(learners)], forge=self.attack.forge)
+
+        with TemporaryDirectory() as folder:
+            settings = {"outer": {"clipping": self.is_clipped}}
+            decentra.Swarm.create(
+                folder, model, mode=self.mode, rounds=NUM_ROUNDS, settings=settings
+            )
+            run = RunDir(Path(folder))
+            manifest = run.manifest()
+            common = CommonModel(model, run.layout(manifest))
+            weights = read_initial_weights(run, manifest)
+        manifest = manifest.model_copy(update={"format": self.format})
+        SimulatedSwarm(manifest, common, weights, learners).run()
+        hits = [model(inputs).argmax(dim=1) == labels for inputs, labels in tests]
+        return 100 * torch.stack(hits).float().mean(dim=1)
+
+    def all_accuracies(self) -> Tensor:
+        """Returns the accuracies as [seeds, peers]."""
+        return torch.stack([self.accuracies(seed) for seed in SEEDS])
+
+
+def make_learner(model: nn.Module, inputs: Tensor, labels: Tensor) -> Learner:
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
+    batches = [rows for _ in range(3) for rows in torch.randperm(len(labels)).split(BATCH_SIZE)]
+
+    def step(number: int) -> None:
+        optimizer.zero_grad()
+        rows = batches[number]
+        nn.functional.cross_entropy(model(inputs[rows]), labels[rows]).backward()
+        optimizer.step()
+
+    return Learner(step, len(batches))
+
+
+@pytest.mark.parametrize(("mode", "num_peers"), [("sync", 3), ("sync", 5), ("async", 3)])
+def test_with_equal_rows_clipping_costs_each_peer_at_most_two_points(
+    mode: Mode, num_peers: int
+) -> None:
+    group = Group([LOW] * (num_peers - 1) + [HIGH], [300] * num_peers, mode)
+    costs = replace(group, is_clipped=False).all_accuracies() - group.all_accuracies()
+    assert costs.max() <= 2
+
+
+def test_small_peers_are_protected_from_a_large_one_whatever_their_invites() -> None:
+    group = Group([LOW, HIGH, HIGH], [2000, 100, 100])
+    small = group.all_accuracies()[:, 1:]
+    assert (small >= replace(group, format=13).all_accuracies()[:, 1:] - 1).all()
+    assert small.mean() > replace(group, is_clipped=False).all_accuracies()[:, 1:].mean() + 20
+
+
+def test_a_stored_run_clips_all_peers_as_if_they_shared_an_invite() -> None:
+    group = Group([LOW, LOW, HIGH], [300] * 3)
+    stored = replace(group, format=13).accuracies(seed=0)
+    assert torch.equal(stored, replace(group, is_personal=False).accuracies(seed=0))
+    assert not torch.equal(stored, group.accuracies(seed=0))
+
+
+def test_an_attacker_with_a_shared_invite_is_contained() -> None:
+    attack = ATTACKS["reversed, scaled, false tokens"]
+    assert (
+        Group([ALL] * 4, [300] * 4, is_personal=False, attack=attack).all_accuracies().mean() > 65
+    )
+
+
+def test_a_diverging_peer_with_a_personal_invite_is_contained() -> None:
+    group = Group([ALL] * 4, [300] * 4, attack=Attack("random", scale=100))
+    assert group.all_accuracies().mean() > 65
+    assert replace(group, is_clipped=False).accuracies(seed=0).mean() < 50
