@@ -3,7 +3,7 @@
 After certain rounds, every trainer evaluates the global model on its own held-out data, and the
 host records the validation losses as `log.Score` entries in the run's replicated log. When the run
 ends, the host selects the last round's checkpoint as the final model, unless an earlier checkpoint
-is clearly better for most trainers.
+is clearly better for most trainers. Trainers without held-out data abstain.
 
 A finished run can be resumed, which repeats the configured number of rounds. In that case, only
 checkpoints since the latest resume are candidates.
@@ -110,11 +110,14 @@ def result_of(state: RunState) -> log.Result | None:
     if not state.manifest.is_sync:
         return None
     losses = {}
+    first_rounds = {}
     for name, participant in state.participants.items():
-        if any(roster.kept_slices(state, name)) and not roster.is_dismissed(state, participant):
+        merged = [number for number, kept in enumerate(roster.kept_slices(state, name), 1) if kept]
+        if merged and not roster.is_dismissed(state, participant):
             losses[name] = losses_in(state.scores.get(name, {}))
+            first_rounds[name] = merged[0]
     rounds = range(state.resumed.num_rounds, len(state.closed_rounds) + 1)
-    return choose_result(state.manifest, losses, rounds)
+    return choose_result(state.manifest, losses, rounds, first_rounds)
 
 
 def losses_in(scores: Mapping[int, log.Score]) -> Losses:
@@ -128,15 +131,23 @@ def losses_in(scores: Mapping[int, log.Score]) -> Losses:
     return {number: math.inf if each.loss is None else each.loss for number, each in scores.items()}
 
 
-def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: range) -> log.Result:
+def choose_result(
+    manifest: Manifest,
+    losses: Mapping[str, Losses],
+    rounds: range,
+    first_rounds: Mapping[str, int] | None = None,
+) -> log.Result:
     """Selects the best checkpoint, defaulting to the last round.
 
-    Each peer's losses are normalised by its initial loss. An earlier round is a candidate if:
+    The *voters* are the peers that have held-out data. Each voter's losses are normalised by its
+    initial loss. An earlier round is a candidate if:
 
-    - every peer has evaluated it,
-    - it beats the last round by more than `CLEAR_DIFFERENCE` for a majority of the peers,
-    - for every peer, its loss reduction is at least `MIN_KEPT_GAIN` times the last round's
-      (differences below `MIN_GAIN` are ignored), and
+    - it beats the last round by more than `CLEAR_DIFFERENCE` for a majority of the voters, where a
+      voter that has not evaluated both rounds counts against it,
+    - it contains training of every peer,
+    - every voter that has evaluated a later round has also evaluated this one, with at least
+      `MIN_KEPT_GAIN` times its latest loss reduction (differences below `MIN_GAIN` are ignored),
+      and
     - its total loss is no higher than the last round's.
 
     The candidate with the lowest total loss is selected.
@@ -145,11 +156,15 @@ def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: rang
         manifest: The run's configuration.
         losses: The held-out losses of each peer that contributed to the weights, by name.
         rounds: The rounds from the run's start or latest resume to the last round.
+        first_rounds: The first round that each peer contributed to. Defaults to round 1.
     """
     last = rounds[-1]
     if manifest.memorise:
         return log.Result(last, "checkpoint selection is disabled because memorise is set")
-    if unscored := [name for name in losses if not {0, last} <= losses[name].keys()]:
+    voters = {name: each for name, each in losses.items() if 0 in each}
+    finished = {name: each for name, each in voters.items() if last in each}
+    if losses and 2 * len(finished) <= len(voters):
+        unscored = [name for name in voters or losses if name not in finished]
         return log.Result(last, f"there are no held-out losses to compare for {_listed(unscored)}")
 
     reason = "no earlier round is clearly better for most peers"
@@ -160,33 +175,39 @@ def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: rang
         )
     candidates = {}
     for number in rounds[1:-1]:
-        scored = {name: each for name, each in losses.items() if number in each}
+        scored = {name: each for name, each in finished.items() if number in each}
         winners = [name for name in scored if _lead(scored[name], number, last) > CLEAR_DIFFERENCE]
-        if 2 * len(winners) <= len(losses):
+        if 2 * len(winners) <= len(voters):
             continue
-        if objection := _objection_to(losses, number, last):
+        if objection := _objection_to(voters, number, last, first_rounds or {}):
             reason = f"round {number} is better for most peers, but {objection}"
         else:
             candidates[number] = winners
     if not candidates:
         return log.Result(last, reason)
-    best = min(reversed(candidates), key=partial(_sum_of, losses))
+    best = min(reversed(candidates), key=partial(_sum_of, finished))
     winners = candidates[best]
     return log.Result(
         best, f"the held-out loss is clearly lower than in the last round for {_listed(winners)}"
     )
 
 
-def _objection_to(losses: Mapping[str, Losses], number: int, last: int) -> str:
+def _objection_to(
+    voters: Mapping[str, Losses], number: int, last: int, first_rounds: Mapping[str, int]
+) -> str:
     """Returns why a round is ineligible although most peers prefer it, or "" if it is eligible."""
-    if unscored := [name for name in losses if number not in losses[name]]:
+    later = {name: each for name, each in voters.items() if max(each) > number}
+    if unscored := [name for name in later if number not in later[name]]:
         return f"was not validated by {_listed(unscored)}"
-    losers = [name for name in losses if _loses_gain(losses[name], number, last)]
-    if not losers and _sum_of(losses, number) > _sum_of(losses, last):
+    if latecomers := [name for name, first in first_rounds.items() if first > number]:
+        return f"contains no training of {_listed(latecomers)}"
+    losers = [name for name, each in later.items() if _loses_gain(each, number, max(each))]
+    finished = {name: each for name, each in voters.items() if last in each}
+    if not losers and _sum_of(finished, number) > _sum_of(finished, last):
         # In classification, most of the loss reduction comes from learning the label format, so
         # an early checkpoint can pass the `MIN_KEPT_GAIN` test but have lower accuracy. Therefore
         # also reject a checkpoint whose total loss is higher.
-        losers = [name for name in losses if losses[name][number] > losses[name][last]]
+        losers = [name for name, each in finished.items() if each[number] > each[last]]
     return f"worse for {_listed(losers)}" if losers else ""
 
 

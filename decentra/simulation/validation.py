@@ -51,8 +51,8 @@ class Validation:
             loss = self._held_out_loss(peer)
             if loss is not None:
                 self._losses[peer][number] = loss
-        has_all_scores = all(number in self._losses[peer] for peer in self._peers)
-        if has_all_scores and 0 < number < self._manifest.stop.num_slices:
+        has_scores = any(number in self._losses[peer] for peer in self._peers)
+        if has_scores and 0 < number < self._manifest.stop.num_slices:
             fragments = self._model.layout.fragments
             self._weights[number] = {each.id: torch.empty(each.num_elements) for each in fragments}
             self._model.copy_to(self._weights[number])

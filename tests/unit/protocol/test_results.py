@@ -88,12 +88,32 @@ def test_the_best_earlier_round_wins_if_most_peers_overfit() -> None:
             [[4.0, 0.3, 0.43, 0.43]] * 2 + [[4.0, 1.2, 0.6, 0.3]],
             id="a peer would keep the format of its labels, and lose its topics",
         ),
-        pytest.param([OVERFITS, OVERFITS, [None] * 4], id="a peer holds nothing out"),
+        pytest.param([OVERFITS, GAINS_EARLY, [None] * 4], id="the peers with losses are split"),
+        pytest.param([[None] * 4] * 2, id="no peer holds anything out"),
+        pytest.param([OVERFITS, [2.4, 2.1, None, None]], id="half of the last scores are missing"),
         pytest.param([OVERFITS, OVERFITS, [2.0, None, None, 2.0]], id="scores are missing"),
     ],
 )
 def test_the_last_round_wins_otherwise(curves: list[list[float | None]]) -> None:
     assert chosen(*curves) == 3
+
+
+def test_a_peer_without_held_out_rows_abstains() -> None:
+    assert chosen(OVERFITS, OVERFITS, [None] * 4) == 1
+    assert chosen(OVERFITS, [None] * 4, [None] * 4) == 1
+
+
+def test_a_peer_that_has_left_keeps_the_gain_that_it_has_reported() -> None:
+    assert chosen(OVERFITS, OVERFITS, [2.0, None, None, None]) == 1
+    assert chosen(OVERFITS, OVERFITS, [2.0, 1.9, 1.0, None]) == 2
+
+
+def test_the_result_contains_training_of_a_latecomer_that_abstains() -> None:
+    losses = {"anna": dict(enumerate(OVERFITS)), "ben": {}}
+    assert results.choose_result(sync_run(), losses, range(4), {"ben": 2}).round == 2
+    assert results.choose_result(sync_run(), losses, range(4), {"ben": 3}) == log.Result(
+        3, "round 2 is better for most peers, but contains no training of ben"
+    )
 
 
 def test_a_peer_whose_loss_hardly_moves_does_not_force_the_last_round() -> None:
