@@ -49,7 +49,8 @@ services:
 
   host:
     <<: *decentra
-    command: ["host", "/state/run", "--address", "${DECENTRA_ADDRESS:-127.0.0.1}"]
+    command: ["host", "/state/run", "--address", "${DECENTRA_ADDRESS:-127.0.0.1}",
+              "--page-listen", "0.0.0.0"]  # inside the container; `ports` keeps the page local
     ports: ["7410:7410", "7411:7411", "127.0.0.1:7412:7412"]  # the status page is not encrypted
     volumes: ["host:/state"]
 

@@ -20,7 +20,6 @@ from typing import Any
 
 from decentra.averaging import rpc
 from decentra.averaging.calls import Call, CallBudgets
-from decentra.config import Manifest
 from decentra.errors import Refused, Unreachable
 from decentra.ids import Party, PeerId
 from decentra.protocol.auth.credentials import (
@@ -29,7 +28,9 @@ from decentra.protocol.auth.credentials import (
     Ownership,
     TrustChain,
 )
+from decentra.protocol.coordination.admission import check_may_read
 from decentra.protocol.messages import NO_PEER, Role
+from decentra.protocol.run_state import RunState
 from decentra.runtime.transport.listener import Listener
 
 MAX_UNADMITTED_CALLS = 16  # Total per unauthenticated connection, including finished calls.
@@ -46,7 +47,7 @@ class AccessControl:
         listener: The listener on the service's public port.
         host: The id of the storage peer, which runs in the host process and serves the weights.
             Like the organiser, this peer is exempt from quotas.
-        manifest: The run's immutable configuration.
+        state: The state of the run, which the service keeps up to date.
         has_budget: Returns whether a peer currently has a dedicated quota.
     """
 
@@ -56,16 +57,17 @@ class AccessControl:
         wall: Callable[[], float],
         listener: Listener,
         host: PeerId,
-        manifest: Manifest,
+        state: RunState,
         has_budget: Callable[[PeerId], bool],
     ) -> None:
-        self.is_open = manifest.admission.mode == "open"
+        self.is_open = state.manifest.admission.mode == "open"
+        self._state = state
         self._trust = trust
         self._wall = wall
         self._listener = listener
         self._host = host
         self._has_budget = has_budget
-        self._budgets = CallBudgets(manifest.admission.max_peers)
+        self._budgets = CallBudgets(state.manifest.admission.max_peers)
         self._check_ownership = lru_cache(NUM_CACHED_ADMISSIONS)(partial(trust.verify, Ownership))
 
     def begin_call(self, context: Any) -> Call:
@@ -138,7 +140,8 @@ class AccessControl:
     def check_reader(self, metadata: CallMetadata) -> Role | None:
         """Checks that a caller may read the run's manifest, log and status.
 
-        Reading requires a peer's credentials or an invite token, unless admission is open.
+        Reading requires a peer's credentials or an invite token, unless admission is open. A token
+        that admits no more peers works only together with a member's key.
 
         Returns:
             The caller's role, or None if the caller is not authenticated as a peer.
@@ -159,8 +162,18 @@ class AccessControl:
         token = metadata.get(rpc.TOKEN_KEY, b"")
         if not token:
             raise Refused("this run is invite-only: a credential or an invite token is required")
-        self._trust.check_token(token, self._wall())
+        invite = self._trust.check_token(token, self._wall())
+        if not self._has_members_key(metadata):
+            check_may_read(self._state, invite.id, invite.uses)
         return None
+
+    def _has_members_key(self, metadata: CallMetadata) -> bool:
+        """Returns whether the caller is a member. A crash can leave it without credentials."""
+        try:
+            _, peer = self._check_ownership(metadata.get(rpc.OWNERSHIP_KEY, b""), None)
+        except Refused:
+            return False
+        return peer in self._state.members and peer not in self._trust.revoked
 
     def _party_in(self, metadata: CallMetadata) -> Party | None:
         """Returns the party identified by a call's credentials or invite token, or None."""

@@ -60,6 +60,8 @@ class OrderHandler:
                 return await self._start_stage(argument)
             case "close":
                 return await self._close_invite(argument)
+            case "expect":
+                return await self._expect(argument)
             case "excuse":
                 return await self._excuse(argument)
             case "allow":
@@ -135,6 +137,28 @@ class OrderHandler:
         if was_over:
             answer += ". Peers can rejoin with the same invite"
         return f"{answer}. 'decentra pull --round {number}' gets the weights from before it"
+
+    async def _expect(self, argument: str) -> str:
+        """Makes the rounds wait for an invited peer, given as a serialised `log.Participant`."""
+        state = self.state
+        invitee = serialization.from_bytes(log.Participant, argument.encode())
+        await self.submit(invitee)
+        name = invitee.name
+        member = state.member_named(name)
+        if member is not None and member.peer in state.revoked:
+            return f"{name} was revoked, so the invite for that name does not work"
+        if member is not None:
+            return f"{name} has already joined the run"
+        if state.is_stopping:
+            return (
+                f"training has ended, so {name} can only download the model. To continue the run "
+                f"with {name}:\n    decentra resume RUN_DIR"
+            )
+        first = f"From round {state.num_rounds + 1} on, each" if state.num_rounds else "Each"
+        return (
+            f"{first} round waits for {name}. To continue without absent peers:"
+            "\n    decentra excuse RUN_DIR"
+        )
 
     async def _excuse(self, argument: str) -> str:
         """Excuses the peers in a "/"-separated list of names, or all absent peers by default."""

@@ -187,7 +187,7 @@ class AveragingServer:
             self.service.wall_clock,
             self._listener,
             self.service.host,
-            self.service.manifest,
+            self.service.coordinator.state,
             self.service.has_budget,
         )
         self.service.on_revoked = self._access.end_revoked

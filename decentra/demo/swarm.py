@@ -225,14 +225,15 @@ class Demo:
             await self._start_peers(invite)
 
         crash = _CrashScenario(self._peers, self._num_rounds, self._display)
-        async with reader.read_only_client(invite) as client:
+        own_invite = run.invite()  # the peers use up `invite`
+        async with reader.read_only_client(own_invite) as client:
             with activity.step("training"):
                 status = await self._supervise(run, client, crash)
         self._display.report(f"the run is over: {status['reason']}")
         with activity.step("waiting for the peers to leave"):
             await asyncio.gather(*(peer.wait() for peer in self._peers))
 
-        result = await self._evaluate(invite, status, crash)
+        result = await self._evaluate(own_invite, status, crash)
         (self._root / RESULT_FILE).write_text(json.dumps(asdict(result), indent=1))
         return result
 

@@ -232,6 +232,7 @@ async def check_service(
     from decentra.averaging.client import AveragingClient
     from decentra.gossip.service_pipe import ServicePipes
     from decentra.protocol.auth.credentials import TrustChain
+    from decentra.runs.reading.admissions import key_of_invited_peer
 
     trust = TrustChain(invite.run_id, invite.run_public)
     now_s = time.time() if wall_s is None else wall_s
@@ -241,6 +242,7 @@ async def check_service(
     client = AveragingClient(
         invite.services,
         trust,
+        key=key_of_invited_peer(invite),
         token=invite.token,
         pipes=ServicePipes(),
         wall=lambda: time.time() + shift_s,

@@ -27,6 +27,7 @@ from decentra.deltas.outer.optimizers import outer_optimizer_of
 from decentra.errors import PortTaken
 from decentra.host.alerts import WarningReporter
 from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
+from decentra.host.invitees import follow_invitees, saved_invitees
 from decentra.host.invites import Guests, describe_roster, host_tokens, roster_warnings
 from decentra.host.presence import PresenceReporter
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
@@ -34,6 +35,7 @@ from decentra.protocol import log, timing
 from decentra.protocol.addresses import is_relayed, relayed_address
 from decentra.protocol.auth.credentials import (
     Admission,
+    Token,
     TrustChain,
     pack_credentials,
     sign_statement,
@@ -45,6 +47,7 @@ from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import with_folder
+from decentra.runs.peer_state import CREDENTIALS_FILE
 from decentra.runs.run_dir import INVITE_FILE, RunDir, ServicePort, check_initial_checkpoint
 from decentra.runtime import interrupts
 from decentra.runtime.event_loop import (
@@ -54,7 +57,12 @@ from decentra.runtime.event_loop import (
     run_optional_task,
 )
 from decentra.runtime.system import EventSink, shell_command
-from decentra.runtime.transport.hostnames import join_address, listen_multiaddresses, multiaddress
+from decentra.runtime.transport.hostnames import (
+    LOOPBACK,
+    join_address,
+    listen_multiaddresses,
+    multiaddress,
+)
 from decentra.runtime.transport.reach import Scope, scope_of
 from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE
@@ -77,6 +85,7 @@ class HostOptions:
         guests: The peers to create invites for.
         page_port: The port of the web page. 0 selects a free port, and None prefers the default
             port.
+        page_listen_host: The IP address that the web page listens on.
         relay: The address of a public bootstrap node that relays connections to this host.
     """
 
@@ -86,6 +95,7 @@ class HostOptions:
     service_port: int
     guests: Guests
     page_port: int | None = None
+    page_listen_host: str = LOOPBACK
     relay: str | None = None
 
 
@@ -168,6 +178,7 @@ async def run_host(
         tokens = host_tokens(options.guests, running.service.coordinator.state)
         invited = RosterOrder(tuple((token.name, token.id) for token in tokens if token.name))
         run_optional_task(stack, running.service.order(invited), events)
+        run_optional_task(stack, follow_invitees(run, running.service), events)
         stop.on_stop(agent.leave)
         storage_task = run_in_background(stack, _serve_weights(agent, running, stop))
         tasks = (storage_task, running.service_task)
@@ -193,9 +204,12 @@ def make_invites(
         bootstrap: The multiaddresses of the bootstrap node.
         services: The addresses of the averaging service.
     """
+    tokens: dict[str, Token | None] = {token.name: token for token in host_tokens(guests, state)}
+    if guests.is_crowd(state.manifest):
+        tokens = {"": None}
     invites = {
-        token.name: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
-        for token in host_tokens(guests, state)
+        name: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
+        for name, token in tokens.items()
     }
     run.save_invites(list(invites.values()))
     return invites
@@ -249,19 +263,23 @@ async def _open_to_peers(
     if run.run_key_file.exists():
         invites = make_invites(run, options.guests, state, bootstrap, endpoint.services)
 
+    page_host = options.page_listen_host
+    if page_host in ("0.0.0.0", "::"):
+        page_host = endpoint.hosts[-1]  # The page's port is not forwarded.
     folder = Folder(run.host)
     pages = serve_host_page(
         running.service,
         running.evaluations,
         folder,
         get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode().partition("\n")[0],
-        listen_host=options.listen_host,
-        public_host=endpoint.hosts[-1],  # The page's port is not forwarded.
+        listen_host=options.page_listen_host,
+        public_host=page_host,
         port=options.page_port,
         run_dir=run.root,
     )
     page_url, organiser_page_url = await stack.enter_async_context(pages)
     end_reason = state.stop_reason if state.is_over else None
+    invitees = [invitee.name for invitee in saved_invitees(run).values()]
     return HostAddresses(
         invites,
         bootstrap,
@@ -269,7 +287,7 @@ async def _open_to_peers(
         page_url,
         organiser_page_url,
         end_reason,
-        waits_for=with_folder(describe_roster(options.guests, state), run.root),
+        waits_for=with_folder(describe_roster(options.guests, state, invitees), run.root),
         roster_warnings=roster_warnings(options.guests, state),
     )
 
@@ -326,6 +344,7 @@ async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host:
     This peer needs no invite, because the service registers it at every startup.
     """
     from decentra.runs.access import RunAccess
+    from decentra.runs.reading.admissions import register_state_dir
 
     identity = running.server.identity
     chain = TrustChain(identity.chain.run_id, identity.chain.run_public)
@@ -336,6 +355,10 @@ async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host:
     admission = Admission(key.peer_id, Role.STORAGE, log.Rights(is_trusted=True))
     signed_admission = sign_statement(identity.service_key, chain.run_id, admission)
     credentials = pack_credentials(identity.signed_certificate, signed_admission)
+    if not run.run_key_file.exists():
+        # Commands that are given this folder cannot sign an invite, so they read as this peer.
+        Folder(run.host).replace(CREDENTIALS_FILE, credentials)
+        register_state_dir(chain.run_id, run.host)
     # A socket that listens on "::" also accepts IPv4.
     local_host = "127.0.0.1" if listen_host in ("0.0.0.0", "::") else listen_host
     service = join_address(local_host, running.port)

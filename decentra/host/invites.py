@@ -1,7 +1,8 @@
 """Creates the tokens for a host's invites, and describes which peers the run will wait for.
 
 A token is the part of an invite that authorises a peer to join. An invite is either named (for one
-specific peer) or unnamed (for a given number of peers).
+specific peer) or unnamed (for a given number of peers). An open run needs no token, so its default
+invite has none and admits everyone.
 
 In a synchronous run, each round waits for all trainers on the roster, including named invitees that
 have not joined yet. An asynchronous run only waits for a minimum number of trainers before its
@@ -14,6 +15,7 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from decentra.config import Manifest
 from decentra.errors import ConfigError
 from decentra.ids import digest_of
 from decentra.protocol import names, roster
@@ -32,7 +34,8 @@ class Guests:
     Attributes:
         names: The peers' names. Each name gets its own invite for one peer. If empty, a single
             unnamed invite is created.
-        uses: The number of peers that the unnamed invite admits.
+        uses: The number of peers that the unnamed invite admits. By default, it admits one peer, or
+            everyone in an open run.
         is_trusted: Whether the invited peers may aggregate other peers' deltas.
 
     Raises:
@@ -40,11 +43,11 @@ class Guests:
     """
 
     names: tuple[str, ...] = ()
-    uses: int = 1
+    uses: int | None = None
     is_trusted: bool = False
 
     def __post_init__(self) -> None:
-        if self.names and self.uses > 1:
+        if self.names and (self.uses or 1) > 1:
             raise ConfigError("a named invite is for one peer; pass either names or --uses")
         for name in self.names:
             if not name or names.clean(name) != name:
@@ -54,10 +57,14 @@ class Guests:
         if len({names.skeleton(name) for name in self.names}) < len(self.names):
             raise ConfigError(f"names must be unique, got {', '.join(self.names)}")
 
+    def is_crowd(self, manifest: Manifest) -> bool:
+        """Returns whether the invite is for everyone, and so has no token."""
+        return manifest.admission.mode == "open" and self == Guests()
+
     def tokens(self, expires_at_s: int = 0) -> list[Token]:
         """Returns a new token for each invite."""
         return [
-            Token(self.uses, expires_at_s, name=name, is_trusted=self.is_trusted)
+            Token(self.uses or 1, expires_at_s, name=name, is_trusted=self.is_trusted)
             for name in self.names or ("",)
         ]
 
@@ -67,8 +74,11 @@ def parse_names(text: str | None) -> tuple[str, ...]:
     return () if text is None else tuple(name.strip() for name in text.split(","))
 
 
-def describe_roster(guests: Guests, state: RunState) -> str:
-    """Returns a message that lists the peers the run will wait for, or "" if there are none."""
+def describe_roster(guests: Guests, state: RunState, invitees: Sequence[str] = ()) -> str:
+    """Returns a message that lists the peers the run will wait for, or "" if there are none.
+
+    `invitees` are the names that were invited while the host was offline.
+    """
     stop = state.manifest.stop
     if state.is_stopping or (state.may_merge and not state.manifest.is_sync):
         return ""
@@ -76,10 +86,9 @@ def describe_roster(guests: Guests, state: RunState) -> str:
     if not state.manifest.is_sync:
         return f"The run begins when {stop.peers} trainers have joined. To begin with fewer:{order}"
 
-    new_names = _new_names(guests, state)
+    new_names = _new_names([*guests.names, *invitees], state)
     awaited = [participant.name for participant in roster.expected(state)] + new_names
-    has_names = guests.names or any(each.invite for each in state.participants.values())
-    num_expected = stop.peers or (0 if has_names else DEFAULT_PEERS)
+    num_expected = stop.peers or (0 if guests.names else DEFAULT_PEERS)
     num_unnamed = num_expected - len(state.participants) - len(new_names)
     if num_unnamed > 0 and not state.may_merge:
         trainers = "1 trainer" if num_unnamed == 1 else f"{num_unnamed} trainers"
@@ -103,7 +112,7 @@ def roster_warnings(guests: Guests, state: RunState) -> list[str]:
             )
     if not guests.names or state.num_rounds:
         return warnings
-    num_names = len(roster.expected(state)) + len(_new_names(guests, state))
+    num_names = len(roster.expected(state)) + len(_new_names(guests.names, state))
     invited = "1 name is invited" if num_names == 1 else f"{num_names} names are invited"
 
     num_shares = manifest.placement.num_shares
@@ -124,9 +133,9 @@ def roster_warnings(guests: Guests, state: RunState) -> list[str]:
     return warnings
 
 
-def _new_names(guests: Guests, state: RunState) -> list[str]:
+def _new_names(invited: Sequence[str], state: RunState) -> list[str]:
     known = set(map(names.skeleton, state.participants))
-    return [name for name in guests.names if names.skeleton(name) not in known]
+    return [name for name in dict.fromkeys(invited) if names.skeleton(name) not in known]
 
 
 def host_tokens(guests: Guests, state: RunState) -> Sequence[Token]:

@@ -67,6 +67,10 @@ class Organiser:
         """Closes an invite to new peers. Peers that have already joined with it are unaffected."""
         return await self._send("close", invite_id)
 
+    async def expect(self, invitee: log.Participant) -> str:
+        """Makes the rounds of a synchronous run wait for a peer that was invited by name."""
+        return await self._send("expect", serialization.to_bytes(invitee).decode())
+
     async def excuse(self, names: Sequence[str]) -> str:
         """Stops waiting for the named peers, or for every absent peer if `names` is empty."""
         return await self._send("excuse", "/".join(names))

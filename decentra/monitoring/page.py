@@ -8,6 +8,7 @@ invite, but only to a browser on the host's machine.
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import math
 import secrets
@@ -132,7 +133,7 @@ async def serve_host_page(
         The URL to share, and the organiser's loopback URL. Each is empty if it is unavailable.
 
     Raises:
-        PortTaken: The page cannot listen on the explicitly requested port.
+        PortTaken: The page cannot listen on `listen_host`, or on the explicitly requested port.
     """
 
     async def get_status() -> RunReport:
@@ -153,6 +154,10 @@ async def serve_host_page(
         try:
             url = await stack.enter_async_context(server)
         except OSError as error:
+            if error.errno == errno.EADDRNOTAVAIL or isinstance(error, socket.gaierror):
+                raise PortTaken(
+                    f"--page-listen expects an IP address of this machine, got {listen_host}"
+                ) from None
             if port:
                 raise PortTaken(
                     f"the page cannot listen on port {port} ({error.strerror}); choose another one "

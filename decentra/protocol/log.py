@@ -283,6 +283,8 @@ class Participant:
         invite: The ID of the invite that was issued for this trainer, if any.
         data_size: The amount of data that the trainer has declared; None until it has joined.
         is_excused: Whether rounds proceed without this trainer until it reconnects.
+        expires_at_s: The Unix time at which `invite` expires. 0 if it does not expire, and in runs
+            before format 14.
     """
 
     TAG: ClassVar[str] = "participant"
@@ -291,6 +293,7 @@ class Participant:
     invite: Label = ""
     data_size: DataSize | None = None
     is_excused: bool = False
+    expires_at_s: Count = 0
 
     @property
     def size(self) -> int:

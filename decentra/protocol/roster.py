@@ -15,12 +15,14 @@ All functions read the replicated `RunState` and perform no I/O.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from statistics import fmean, median_high
 
 from decentra.config import OuterSpec
 from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
-from decentra.protocol import log
+from decentra.protocol import log, names
 from decentra.protocol.messages import DataSize, Role
 from decentra.protocol.run_state import RunState
 
@@ -33,6 +35,36 @@ def is_dismissed(state: RunState, participant: log.Participant) -> bool:
     return member.peer in state.revoked or member.role is not Role.TRAINER
 
 
+def expired_invites(state: RunState, wall_s: float) -> list[str]:
+    """Returns the unused invites of participants that have expired but are not closed yet."""
+    unused = [each for each in state.participants.values() if not state.member_named(each.name)]
+    expired = [each for each in unused if 0 < each.expires_at_s < wall_s]
+    return [each.invite for each in expired if not is_dismissed(state, each)]
+
+
+def with_invitee(state: RunState, invitee: log.Participant) -> log.Participant | None:
+    """Returns the entry that makes rounds wait for a new invite, or None if they already do.
+
+    A new invite for a name that has not joined replaces the earlier one, unless the run still
+    waits for the earlier one and that expires later.
+    """
+    if not state.manifest.is_sync or is_dismissed(state, invitee):
+        return None
+    if state.manifest.format < 14:
+        invitee = replace(invitee, expires_at_s=0)
+    member = state.member_named(invitee.name)
+    by_name = {names.skeleton(name): each for name, each in state.participants.items()}
+    earlier = by_name.get(names.skeleton(invitee.name))
+    if earlier is None:
+        return replace(invitee, name=member.name if member else invitee.name)
+    if member is not None or earlier.invite == invitee.invite:
+        return None
+    lasts_longer = (earlier.expires_at_s or math.inf) >= (invitee.expires_at_s or math.inf)
+    if lasts_longer and earlier in expected(state):
+        return None
+    return replace(invitee, name=earlier.name)
+
+
 def expected(state: RunState) -> list[log.Participant]:
     """Returns the participants that are expected to contribute to the current round."""
     unexcused = [each for each in state.participants.values() if not each.is_excused]
@@ -43,8 +75,8 @@ def awaited(state: RunState, delivered: Collection[PeerId]) -> list[log.Particip
     """Returns the participants that still have to upload their deltas for the current round."""
     if state.open_round is None:
         return []
-    names = {state.members[peer].name for peer in delivered if peer in state.members}
-    return [each for each in expected(state) if each.name not in names or not each.data_size]
+    done = {state.members[peer].name for peer in delivered if peer in state.members}
+    return [each for each in expected(state) if each.name not in done or not each.data_size]
 
 
 def is_complete(state: RunState, delivered: Collection[PeerId]) -> bool:

@@ -167,6 +167,8 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
         f"{name}"
     )
     if roster.is_dismissed(state, participant):
+        if participant.data_size is None and participant.invite in state.closed_invites:
+            return f"{lack}, whose invite has expired or was closed."
         return f"{lack}, whom the organiser has excluded."
 
     slices = roster.kept_slices(state, name)

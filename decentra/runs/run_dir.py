@@ -70,6 +70,7 @@ class RunDir:
         initial_checkpoint: The folder with the initial weights and the model's configuration and
             tokenizer files. Each file is named after its content hash.
         host: The folder with the host's keys, the run log and the host's copy of the weights.
+        invitees: The folder with the invited peers that the host has not been told about yet.
     """
 
     def __init__(self, root: Path) -> None:
@@ -78,6 +79,7 @@ class RunDir:
         self.run_key_file = root / "run.key"
         self.initial_checkpoint = root / "initial_checkpoint"
         self.host = root / "host"
+        self.invitees = self.host / "invitees"
 
     def manifest(self) -> Manifest:
         """Reads the manifest.
@@ -178,8 +180,8 @@ class RunDir:
         """Returns an invite for a user who passes the run directory in place of an invite.
 
         If the host printed an invite for `name`, that invite is returned. Otherwise, a new
-        single-use invite is created that is valid for one day. If the run key is missing, the first
-        invite that the host printed is returned instead.
+        single-use invite is created that is valid for one day. If the run key is missing, or the
+        host's first invite admits everyone, that invite is returned instead.
 
         Raises:
             ConfigError: No host has run in this folder.
@@ -190,18 +192,20 @@ class RunDir:
         for saved in self._saved_invites():
             if name and names.skeleton(name) == _name_in(saved):
                 return replace(saved, bootstrap=bootstrap, services=services)
-        if not self.run_key_file.exists():
-            return replace(self._saved_invites()[0], bootstrap=bootstrap, services=services)
+        first = self._saved_invites()[0]
+        if not (self.run_key_file.exists() and first.token):
+            return replace(first, bootstrap=bootstrap, services=services)
         token = Token(uses=1, expires_at_s=expiry_after(days=1.0))
         return self.make_invite(token, bootstrap=bootstrap, services=services)
 
     def make_invite(
-        self, token: Token, *, bootstrap: Sequence[str], services: Sequence[str]
+        self, token: Token | None, *, bootstrap: Sequence[str], services: Sequence[str]
     ) -> Invite:
         """Signs an invite with the run key.
 
         Args:
-            token: Specifies whom the invite admits, and with which permissions.
+            token: Specifies whom the invite admits, and with which permissions. None creates an
+                invite that admits everyone to an open run.
             bootstrap: The multiaddresses of bootstrap nodes.
             services: The addresses of the coordinator, as `host:port` or relay addresses.
         """
@@ -209,7 +213,7 @@ class RunDir:
 
         run_id = self.manifest().run_id()
         key = self.run_key()
-        signed_token = sign_token(key, run_id, token)
+        signed_token = b"" if token is None else sign_token(key, run_id, token)
         return Invite(run_id, key.public, tuple(bootstrap), tuple(services), signed_token)
 
     def _saved_invites(self) -> list[Invite]:

@@ -50,12 +50,12 @@ class Friends:
 
     def wait_until_status_says(self, words: str) -> None:
         def says() -> bool:
-            return words in self.cluster.status(self.invites["anna"])["waits_for"]
+            return words in self.cluster.status(str(self.run.root))["waits_for"]
 
         self.cluster.wait_for(words, says, DEADLINE_S, STATUS_POLL_S)
 
     def coverage(self) -> list[float]:
-        peers = self.cluster.peers_by_name(self.invites["anna"])
+        peers = self.cluster.peers_by_name(str(self.run.root))
         return [peers[name]["coverage"] for name in self.invites]
 
 

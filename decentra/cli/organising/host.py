@@ -19,7 +19,7 @@ from decentra.cli.organising.invite import TrustedOpt, UsesOpt
 from decentra.cli.output import how_to_join, print_json, print_note
 from decentra.runtime import activity, streams
 from decentra.runtime.system import shell_command
-from decentra.runtime.transport.hostnames import MAX_PORT
+from decentra.runtime.transport.hostnames import LOOPBACK, MAX_PORT
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
@@ -31,7 +31,7 @@ SERVICE_PORT = 7411
 
 OPTION_GROUPS = {
     "Common options": "--invite --uses --address --via",
-    "Network": "--no-upnp --listen --service-port --bootstrap-port --page-port",
+    "Network": "--no-upnp --listen --service-port --bootstrap-port --page-port --page-listen",
 }
 
 
@@ -79,9 +79,17 @@ def host(
             help="port of the web page; 0 picks a free port; default: 7412 if it is free",
         ),
     ] = None,
+    page_listen: Annotated[
+        str,
+        typer.Option(
+            metavar="IP",
+            help="IP address to serve the unencrypted web page on; 0.0.0.0 lets other machines "
+            "open it",
+        ),
+    ] = LOOPBACK,
     listen: Annotated[
         str | None,
-        typer.Option(help="IP address of this machine to listen on; default: all"),
+        typer.Option(help="IP address of this machine to listen on for peers; default: all"),
     ] = None,
     invite: Annotated[
         str | None,
@@ -91,7 +99,7 @@ def host(
             "them",
         ),
     ] = None,
-    uses: UsesOpt = 1,
+    uses: UsesOpt = None,
     trusted: TrustedOpt = False,
     take_over: Annotated[
         Path | None,
@@ -138,6 +146,7 @@ def host(
         service_port=service_port,
         guests=Guests(parse_names(invite), uses, trusted),
         page_port=page_port,
+        page_listen_host=normalise_host(page_listen),
         relay=None if via is None else str(parse_node_address(via)),
     )
     if take_over is not None:
@@ -155,7 +164,7 @@ def host(
         if as_json:
             _print_as_json(addresses, manifest)
         else:
-            _print_network(addresses, manifest, options.listen_host)
+            _print_network(addresses, manifest, options.page_listen_host)
             _print_as_text(addresses, run_dir, uses, has_custom_loops=has_custom_loops)
             screen.keep_visible(_reminder(addresses, has_custom_loops=has_custom_loops))
 
@@ -193,7 +202,7 @@ def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
     )
 
 
-def _print_network(addresses: HostAddresses, manifest: Manifest, listen_host: str) -> None:
+def _print_network(addresses: HostAddresses, manifest: Manifest, page_listen_host: str) -> None:
     from decentra.cli.needs import describe_host_uplink
 
     endpoint = addresses.endpoint
@@ -205,7 +214,7 @@ def _print_network(addresses: HostAddresses, manifest: Manifest, listen_host: st
     if addresses.organiser_page_url:
         lines.append(f"organiser's page (keep this URL private): {addresses.organiser_page_url}")
     if addresses.page_url:
-        lines += _explain_page_port(addresses.page_url, listen_host)
+        lines += _explain_page_port(addresses.page_url, page_listen_host)
     print("\n" + "\n".join(lines), flush=True)
 
 
@@ -215,7 +224,7 @@ def _explain_page_port(page_url: str, listen_host: str) -> list[str]:
     A URL that points to a router or a tunnel works only if the page's port is forwarded.
     """
     from decentra.host.interfaces import is_own_address
-    from decentra.runtime.transport.hostnames import LOOPBACK, join_address
+    from decentra.runtime.transport.hostnames import join_address
 
     url = urlsplit(page_url)
     if url.port is None or is_own_address(str(url.hostname)):
@@ -239,7 +248,7 @@ def _reminder(addresses: HostAddresses, *, has_custom_loops: bool) -> str:
 def _print_as_text(
     addresses: HostAddresses,
     run_dir: Path,
-    uses: int,
+    uses: int | None,
     *,
     has_custom_loops: bool,
 ) -> None:
@@ -261,7 +270,9 @@ def _print_as_text(
     else:
         invite_command = shell_command("decentra", "invite", run_dir, "NAME")
         advice = "Each invite can be used by one peer."
-        if uses > 1:
+        if not any(invite.token for invite in addresses.invites.values()):
+            advice = "This run is open, so this invite admits everyone who has it."
+        elif (uses or 1) > 1:
             advice = f"This invite admits {uses} peers, and anyone who has it can join."
         paragraphs.append(f"{advice} To invite another peer: {invite_command}")
     if addresses.waits_for:

@@ -7,7 +7,7 @@ model, a storage peer keeps a copy of the weights, and an observer has read-only
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -26,9 +26,15 @@ if TYPE_CHECKING:
 
 ROLES = ("trainer", "storage", "observer")
 MAX_NUMBER = 1 << 20
+DEFAULT_DAYS = 7.0
 
 UsesOpt = Annotated[
-    int, typer.Option(min=1, max=MAX_NUMBER, help="create one invite that admits this many peers")
+    int | None,
+    typer.Option(
+        min=1,
+        max=MAX_NUMBER,
+        help="create one invite that admits this many peers; default: 1, or all in an open run",
+    ),
 ]
 TrustedOpt = Annotated[
     bool,
@@ -45,9 +51,12 @@ def invite(
     run_dir: RunDirArg,
     names: Annotated[
         str | None,
-        typer.Argument(help="create an invite for each of these peers, such as anna,ben"),
+        typer.Argument(
+            help="create an invite for each of these peers, such as anna,ben; a sync run waits for "
+            "those that may train"
+        ),
     ] = None,
-    uses: UsesOpt = 1,
+    uses: UsesOpt = None,
     trusted: TrustedOpt = False,
     max_experts: Annotated[
         int,
@@ -68,8 +77,13 @@ def invite(
         ),
     ] = None,
     days: Annotated[
-        float, typer.Option(min=0.0, max=MAX_NUMBER, help="number of days until the invite expires")
-    ] = 7.0,
+        float | None,
+        typer.Option(
+            min=0.0,
+            max=MAX_NUMBER,
+            help=f"number of days until the invite expires; default: {DEFAULT_DAYS:g}",
+        ),
+    ] = None,
     role: Annotated[
         str | None,
         typer.Option(help="trainer, storage or observer; default: any"),
@@ -81,7 +95,7 @@ def invite(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Create invites, by default one per peer. This needs run.key, but no network connection."""
+    """Create invites, by default one per peer. This needs run.key, but no running host."""
     from decentra.host.invites import TRUST_IS_UNUSED, Guests, parse_names
     from decentra.protocol.messages import Role
     from decentra.runs.run_dir import RunDir, expiry_after
@@ -95,6 +109,13 @@ def invite(
         return
 
     guests = Guests(parse_names(names or replaced), uses, trusted)
+    manifest = RunDir(run_dir).manifest()
+    sign = _signer(run_dir, bootstrap or (), service or ())
+    if guests.is_crowd(manifest) and (days, role, max_experts) == (None, None, 0):
+        _print_open_invite(sign(None), as_json=as_json)
+        return
+
+    days = DEFAULT_DAYS if days is None else days
     tokens = [
         replace(
             token,
@@ -104,15 +125,21 @@ def invite(
         )
         for token in guests.tokens(expiry_after(days))
     ]
-    invites = _sign(run_dir, tokens, bootstrap or (), service or ())
-    if RunDir(run_dir).manifest().is_sync:
-        if trusted:
-            print_note(TRUST_IS_UNUSED)
-        if names and role in (None, "trainer"):
-            print_note(
-                "rounds wait for a new peer only after it joins or is named in 'host --invite'"
-            )
+    invites = {token: sign(token) for token in tokens}
+    if manifest.is_sync and trusted:
+        print_note(TRUST_IS_UNUSED)
+    if manifest.is_sync and names and role in (None, "trainer"):
+        _announce(run_dir, tokens, service)
     _print_invites(run_dir, invites, days, as_json=as_json)
+
+
+def _announce(run_dir: Path, tokens: Sequence[Token], services: Sequence[str] | None) -> None:
+    from decentra.host.invitees import announce_invitees
+    from decentra.runs.run_dir import RunDir
+    from decentra.runtime.event_loop import run_once
+
+    for answer in run_once(lambda: announce_invitees(RunDir(run_dir), tokens, services)):
+        print_note(answer)
 
 
 def _close(run_dir: Path, invite_id: str, services: Sequence[str] | None) -> str:
@@ -124,13 +151,12 @@ def _close(run_dir: Path, invite_id: str, services: Sequence[str] | None) -> str
     return run_once(lambda: organiser.close_invite(invite_id.removeprefix("invite:")))
 
 
-def _sign(
-    run_dir: Path, tokens: Sequence[Token], bootstrap: Sequence[str], services: Sequence[str]
-) -> dict[Token, Invite]:
+def _signer(
+    run_dir: Path, bootstrap: Sequence[str], services: Sequence[str]
+) -> Callable[[Token | None], Invite]:
     from decentra.runs.run_dir import RunDir
 
     run = RunDir(run_dir)
-    run.manifest()  # raises the most helpful error if this is not a run directory
     if not bootstrap or not services:
         host_bootstrap, host_services = run.addresses()
         bootstrap = bootstrap or host_bootstrap
@@ -140,22 +166,33 @@ def _sign(
             "no bootstrap node is known; "
             "pass the address printed by 'decentra bootstrap' as --bootstrap"
         )
-    return {
-        token: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
-        for token in tokens
-    }
+    return lambda token: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
+
+
+def _describe_reach(invite: Invite) -> str:
+    from decentra.runtime.transport.reach import describe_limit
+
+    limit = describe_limit(invite.services)
+    return f"This invite {limit}; 'decentra host' explains how to change that." if limit else ""
+
+
+def _print_open_invite(invite: Invite, *, as_json: bool) -> None:
+    warning = _describe_reach(invite)
+    if as_json:
+        result = {"ok": True, "invite": invite.encode(), "invites": {}, "token": None}
+        print_json({**result, "uses": None, "days": None, "warning": warning})
+        return
+    print_note("this run is open, so this invite admits everyone who has it")
+    print(invite.encode(), flush=True)
+    if warning:
+        print_note(warning)
 
 
 def _print_invites(
     run_dir: Path, invites: dict[Token, Invite], days: float, *, as_json: bool
 ) -> None:
-    from decentra.runtime.transport.reach import describe_limit
-
     first_token, first = next(iter(invites.items()))
-    limit = describe_limit(first.services)
-    warning = ""
-    if limit:
-        warning = f"This invite {limit}; 'decentra host' explains how to change that."
+    warning = _describe_reach(first)
     if as_json:
         named = {token.name: invite.encode() for token, invite in invites.items() if token.name}
         result = {"ok": True, "invite": first.encode(), "invites": named, "token": first_token.id}

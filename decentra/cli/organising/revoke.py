@@ -54,5 +54,10 @@ def _parse_subject(text: str) -> Subject:
                 f"expected one invite to revoke, got {1 + len(others)}; "
                 "pass a single invite, or the peer's name"
             )
+        if not invite.token:
+            raise InviteError(
+                "this invite cannot be revoked, because an open run admits everyone; "
+                "pass a peer's name instead"
+            )
         return Subject(SubjectKind.INVITE, token_of(invite).id)
     return subject

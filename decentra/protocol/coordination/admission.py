@@ -3,7 +3,7 @@
 A peer joins once, usually with an invite, and then remains a *member* of the run until it is
 revoked (`admit`). Each time a member connects, it opens a gRPC stream to the host and sends a
 `Hello` message (`check_hello`). New members are recorded in the run log. Observers are read-only
-clients and are not recorded.
+clients and are not recorded. An invite that admits no more peers admits no observers either.
 
 The server verifies all signatures before these checks run. This module performs no I/O.
 """
@@ -86,6 +86,8 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
     if state.manifest.admission.mode == "invited" and not rights.invite:
         raise Refused("this run admits invited peers only; ask its organiser for an invite")
     if is_observer:
+        if applicant.max_uses is not None:
+            check_may_read(state, rights.invite, applicant.max_uses)
         return None
     _check_invite_has_room(state, applicant)
     former = state.member_named(applicant.name) if applicant.is_replacement else None
@@ -96,6 +98,18 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
     if len(membership.occupants(now, with_expected=True)) >= state.manifest.admission.max_peers:
         raise Refused(_describe_full(state))
     return log.Admitted(applicant.peer, applicant.role, _free_name(state, applicant), rights)
+
+
+def check_may_read(state: RunState, invite: str, max_uses: int) -> None:
+    """Raises `Refused` if an invite no longer lets anyone but a member read the run."""
+    is_spent = state.invite_uses[invite] >= max_uses
+    if state.manifest.admission.mode == "open" or not (is_spent or invite in state.closed_invites):
+        return
+    raise Refused(
+        f"this invite is {'used up' if is_spent else 'closed'}, and works only on the machine of a "
+        "peer that has joined with it. To read the run from here, ask the organiser for an "
+        "observer invite: decentra invite RUN_DIR --role observer"
+    )
 
 
 def _use_another_invite(

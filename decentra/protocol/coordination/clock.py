@@ -27,7 +27,7 @@ from decentra.protocol.messages import ClockView, DataSize, Role
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
 
-DEFAULT_PEERS = 2  # the default for `stop.peers` if no peers were invited by name
+DEFAULT_PEERS = 2  # the default for `stop.peers` if the host is started without names
 NUM_TIMED_GAINS = 64  # the number of progress samples used to estimate the remaining time
 
 
@@ -121,9 +121,7 @@ class Clock:
         num_known = len(self.membership.active_trainers())
         if state.manifest.is_sync:
             num_known = len(state.participants)
-        has_names = any(participant.invite for participant in state.participants.values())
-        num_expected = state.manifest.stop.peers or (0 if has_names else DEFAULT_PEERS)
-        return max(0, num_expected - num_known)
+        return max(0, (state.manifest.stop.peers or DEFAULT_PEERS) - num_known)
 
     def _awaited(self) -> list[log.Participant]:
         return roster.awaited(self.state, self._delivered())

@@ -74,7 +74,8 @@ class RosterOrder:
     """An admin command that changes which participants the rounds wait for.
 
     Attributes:
-        invited: The participants to add, as (name, invite ID) pairs.
+        invited: The peers that the host was started for, as (name, invite ID) pairs. Unless the run
+            specifies a number of peers, it does not wait for any others before round 1.
         excused: The participants to stop waiting for.
         excuses_absent: Whether to ignore `excused` and excuse all offline participants that block
             the run.
@@ -95,6 +96,7 @@ Order = (
     | log.Resumed
     | log.Staged
     | log.Advertised
+    | log.Participant
     | RosterOrder
 )
 
@@ -231,6 +233,8 @@ class Coordinator:
                 return self._write(order, now)
             case log.Rollback():
                 return self._roll_back(order, now)
+            case log.Participant():
+                return self._write(roster.with_invitee(state, order), now)
             case RosterOrder():
                 return self._change_roster(order, now)
             case log.Ended() if not state.is_over:
@@ -335,7 +339,8 @@ class Coordinator:
                 entries.append(log.Participant(member.name if member else name, invite))
         excused = self._absent_names(now) if order.excuses_absent else order.excused
         entries += [replace(state.participants[name], is_excused=True) for name in excused]
-        if order.excuses_absent and not state.may_merge:
+        names_all_peers = bool(order.invited) and state.manifest.stop.peers is None
+        if (order.excuses_absent or names_all_peers) and not state.may_merge:
             entries.append(log.Started())
         return self._write_all(entries, now)
 

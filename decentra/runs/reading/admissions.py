@@ -81,6 +81,13 @@ def find_invited_peers(invite: Invite, own_folder: Path | None = None) -> list[L
     return [peer for peer in peers if peer.root == own_folder or _came_with(invite, peer)]
 
 
+def key_of_invited_peer(invite: Invite) -> Keypair | None:
+    """Returns the key of a local peer that joined with `invite`, which a spent invite requires."""
+    with suppress(DecentraError):  # the invite's token may be invalid
+        return next((peer.key for peer in find_invited_peers(invite)), None)
+    return None
+
+
 def _find_peers(invite: Invite, known_roots: Iterable[Path] = ()) -> list[LocalAdmission]:
     base = run_state_dir(invite.run_id)
     saved = peers_folder(invite.run_id).glob(f"*/{CREDENTIALS_FILE}")
@@ -137,7 +144,8 @@ def _has_observer_of(invite: Invite) -> bool:
 
 def _came_with(invite: Invite, party: LocalAdmission) -> bool:
     admission = TrustChain(invite.run_id, invite.run_public).check_credentials(party.credentials)
-    return not invite.token or admission.rights.invite == token_of(invite).id
+    is_host = admission.rights.is_trusted and not admission.rights.invite
+    return is_host or not invite.token or admission.rights.invite == token_of(invite).id
 
 
 def _read_observer(invite: Invite) -> LocalAdmission | None:

@@ -30,6 +30,7 @@ from decentra.protocol.auth.invite import Invite
 from decentra.runs.access import RunAccess, check_admission, host_downloader, retry
 from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
 from decentra.runs.peer_state import claim_state_dir
+from decentra.runs.reading.admissions import register_state_dir
 from decentra.runs.reading.reader import HostReader, RunReader, open_reader
 from decentra.runtime.event_loop import run_while
 from decentra.runtime.logs import LogEvents
@@ -158,6 +159,8 @@ def _is_trainer_waiting(socket_fd: int) -> bool:
 
 async def _fetch_training_files(invite: Invite, config: PeerConfig, retry_for_s: float) -> float:
     root = claim_state_dir(invite.run_id, config)
+    if config.dir is not None:  # the downloads need its key if the invite is used up
+        register_state_dir(invite.run_id, root)
     if await check_admission(invite, config, root, LogEvents(run=invite.run_id[:8]), retry_for_s):
         retry_for_s = math.inf
     await fetch_model(invite, retry_for_s)

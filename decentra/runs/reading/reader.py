@@ -303,8 +303,8 @@ async def open_reader(
 ) -> AsyncIterator[HostReader]:
     """Connects to a run's host.
 
-    A peer's credential stays valid after its invite expires. If the host rejects the invite, this
-    function therefore uses the credentials of a local peer that joined with the same invite.
+    A peer's credential stays valid after its invite is used up or expires. If the host rejects the
+    invite, this function therefore uses the credentials of a local peer that joined with it.
 
     Args:
         invite: The invite to the run.

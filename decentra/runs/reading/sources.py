@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from decentra.errors import DecentraError, Unreachable
+from decentra.errors import DecentraError, Refused, Unreachable
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.bounds import MAX_COUNT
 from decentra.protocol.coordination.views import RunStatus
@@ -74,15 +74,14 @@ class HostOrPeers(AsyncExitStack):
         return peers
 
     async def _reach_host(self) -> HostReader:
-        if self._host is None:
-            opening = open_reader(
-                self._invite, needs_weights=self._needs_weights, known=self._known
-            )
-            self._host = await self.enter_async_context(opening)
-        else:
+        if self._host is not None:
             if self._known is not None:
                 await self._host.client.follow(self._known.term, self._known.addresses)
-            await self._host.signed_entries(after=MAX_COUNT, limit=1)  # a minimal liveness check
+            with suppress(Refused):  # a local peer may have used up the invite in the meantime
+                await self._host.signed_entries(after=MAX_COUNT, limit=1)  # a liveness check
+                return self._host
+        opening = open_reader(self._invite, needs_weights=self._needs_weights, known=self._known)
+        self._host = await self.enter_async_context(opening)
         return self._host
 
     async def _reach_peers(self, admissions: Sequence[LocalAdmission]) -> PeerReader:

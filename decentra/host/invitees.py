@@ -1,0 +1,84 @@
+"""Tells a synchronous run about the peers that `decentra invite` has invited by name.
+
+The command saves each invitee in the run's directory and sends it to the host. The saved file is
+deleted once the run's log has the invitee, so a host that was offline finds it at its next start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from decentra.errors import Refused, RejectedPayload, Unreachable
+from decentra.host.orders import Organiser
+from decentra.protocol import log, roster, serialization, timing
+from decentra.protocol.auth.credentials import Token
+from decentra.runs.run_dir import RunDir
+from decentra.storage.files import Folder
+
+if TYPE_CHECKING:
+    from decentra.averaging.service import Service
+
+SUFFIX = ".json"
+
+
+async def announce_invitees(
+    run: RunDir, tokens: Sequence[Token], services: Sequence[str] | None
+) -> list[str]:
+    """Makes the run wait for the holders of named invites, and returns messages for the organiser.
+
+    Args:
+        run: The run's directory, with the run key.
+        tokens: The tokens of the invites.
+        services: The host's addresses. Defaults to those of its last start in `run`.
+    """
+    folder = Folder(run.invitees)
+    invitees = [
+        log.Participant(token.name, token.id, expires_at_s=token.expires_at_s) for token in tokens
+    ]
+    for invitee in invitees:
+        folder.replace(invitee.invite + SUFFIX, serialization.to_bytes(invitee))
+
+    organiser = Organiser(run, services)
+    answers = []
+    for invitee in invitees:
+        try:
+            answers.append(await organiser.expect(invitee))
+        except (Unreachable, Refused) as error:
+            return [*answers, _describe_pending(run, invitees[len(answers) :], error)]
+        folder.delete(invitee.invite + SUFFIX)
+    return answers
+
+
+def _describe_pending(run: RunDir, invitees: Sequence[log.Participant], error: Exception) -> str:
+    names = [invitee.name for invitee in invitees]
+    problem = "is not responding" if isinstance(error, Unreachable) else f"refused ({error})"
+    return (
+        f"The host {problem}. Once it runs in {run.root}, each round waits for {', '.join(names)}. "
+        "If the host is on another machine, repeat this command when it is reachable."
+    )
+
+
+def saved_invitees(run: RunDir) -> dict[Path, log.Participant]:
+    """Returns the invitees that the run's log may not have yet, by file, oldest invite first."""
+    invitees = {}
+    for path in run.invitees.glob(f"*{SUFFIX}"):
+        with suppress(OSError, RejectedPayload):
+            invitees[path] = serialization.from_bytes(log.Participant, path.read_bytes())
+    return dict(sorted(invitees.items(), key=lambda item: (item[1].expires_at_s, item[1].name)))
+
+
+async def follow_invitees(run: RunDir, service: Service) -> None:
+    """Adds saved invitees to the roster, and closes their invites on expiry, until cancelled."""
+    while True:
+        for path, invitee in saved_invitees(run).items():
+            await service.order(invitee)
+            with suppress(OSError):  # repeating the order has no effect
+                path.unlink()
+        for invite in roster.expired_invites(service.coordinator.state, time.time()):
+            await service.order(log.InviteClosed(invite))
+        await asyncio.sleep(timing.RETRY_S)
