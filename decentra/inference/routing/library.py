@@ -6,6 +6,10 @@ The folder has the following layout:
     adapters/NAME/          a PEFT adapter with the embeddings of its example prompts
 
 No file depends on more than one adapter, so deleting an adapter's folder removes it completely.
+
+The index is written once, when the library is created, and readers ignore keys that they do not
+know. A layout that this release must not read or modify has to set the key `format` to a value
+other than `INDEX_FORMAT`.
 """
 
 from __future__ import annotations
@@ -15,11 +19,11 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from decentra.errors import ConfigError, IntegrityError
+from decentra.errors import ConfigError, VersionMismatch
 from decentra.hub.files import read_json
 
 INDEX_FILE = "decentra-library.json"
-OLDER_INDEX_FILE = "decentra-parts.json"
+INDEX_FORMAT = 1
 ADAPTERS_FOLDER = "adapters"
 ADAPTER_NAME = re.compile(r"\w[\w.-]{0,63}")
 BASE_NAME = "base"  # reserved adapter name that refers to the base model
@@ -55,25 +59,26 @@ class Library:
 
 
 def is_library(folder: Path) -> bool:
-    """Returns whether a folder is an adapter library in the current or the legacy format."""
-    return (folder / INDEX_FILE).is_file() or (folder / OLDER_INDEX_FILE).is_file()
+    """Returns whether a folder is an adapter library."""
+    return (folder / INDEX_FILE).is_file()
 
 
 def read_library(folder: Path) -> Library:
     """Reads the adapter library in a folder.
 
     Raises:
-        ConfigError: If the folder is not a library or uses the legacy format.
-        IntegrityError: If the index file is corrupt.
+        ConfigError: If the folder is not a library.
+        IntegrityError: If the index file is not a JSON object.
+        VersionMismatch: If the index file is intact, but this release does not understand it.
     """
-    if (folder / OLDER_INDEX_FILE).is_file():
-        raise ConfigError(
-            f"{folder} has an outdated format; create a new library from the adapters in "
-            f"{folder / 'parts'} with 'decentra library add'"
-        )
     if not is_library(folder):
         raise ConfigError(f"{folder} is not a library; create one with 'decentra library add'")
-    match read_json(folder / INDEX_FILE):
-        case {"base": str(base), "encoder": str(encoder)}:
+    index = {"format": INDEX_FORMAT} | read_json(folder / INDEX_FILE)
+    match index:
+        case {"base": str(base), "encoder": str(encoder)} if index["format"] == INDEX_FORMAT:
             return Library(folder, base, encoder)
-    raise IntegrityError(f"{folder / INDEX_FILE} is corrupt: expected a base and an encoder")
+    raise VersionMismatch(
+        f"{folder / INDEX_FILE}: expected format {INDEX_FORMAT} with a base and an encoder, got "
+        f"{index!r:.200}. If a newer release wrote this library, upgrade decentra. "
+        "The library has not been changed"
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
@@ -11,8 +12,9 @@ import torch
 
 from decentra import Router
 from decentra.errors import ConfigError
-from decentra.hub.files import EMBEDDINGS_FILE
+from decentra.hub.files import EMBEDDINGS_FILE, read_json
 from decentra.inference.routing.embeddings import MAX_EXAMPLES
+from decentra.inference.routing.library import INDEX_FILE
 from tests.support.chats import chat, write_jsonl
 from tests.support.in_process import CommandResult, decentra
 from tests.support.owners import contents_of, run_command, save_adapter, save_encoder
@@ -180,6 +182,40 @@ def test_a_friends_folder_chooses_no_path_and_no_encoder(inputs: Path, tmp_path:
     assert not library.exists()
 
 
-def test_an_older_library_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "decentra-parts.json").write_text("{}")
-    decentra("generate", tmp_path, "Why?").refused(2, "outdated format")
+def test_unknown_keys_and_files_survive_changes_to_a_library(
+    inputs: Path, library: Path, tmp_path: Path
+) -> None:
+    extended = shutil.copytree(library, tmp_path / "extended")
+    index = read_json(library / INDEX_FILE) | {"description": {"en": "Bees and lockers"}}
+    (extended / INDEX_FILE).write_text(json.dumps(index))
+    (extended / "thresholds.json").write_text("{}")
+    before = contents_of(extended)
+
+    run_command("library", "add", extended, f"dora={inputs / 'ben'}")
+    assert "dora" in run_command("library", "show", extended)["licences"]
+    run_command("library", "forget", extended, "dora")
+    assert contents_of(extended) == before
+
+
+@pytest.mark.parametrize("change", [{"format": 2}, {"base": {"repository": "owner/name"}}])
+def test_a_library_of_a_newer_release_is_left_untouched(
+    inputs: Path, library: Path, tmp_path: Path, change: dict[str, object]
+) -> None:
+    newer = shutil.copytree(library, tmp_path / "newer")
+    (newer / INDEX_FILE).write_text(json.dumps(read_json(library / INDEX_FILE) | change))
+    before = contents_of(newer)
+    for command in (
+        ("library", "add", newer, f"dora={inputs / 'ben'}"),
+        ("library", "forget", newer, "anna"),
+        ("library", "show", newer),
+        ("library", "route", newer, "Why?"),
+        ("generate", newer, "Why?"),
+        ("eval", newer, "--data", inputs / "anna.jsonl"),
+    ):
+        decentra(*command).refused(6, "upgrade decentra")
+    assert contents_of(newer) == before
+
+
+def test_a_truncated_index_is_reported_as_corrupt(library: Path, tmp_path: Path) -> None:
+    (tmp_path / INDEX_FILE).write_text((library / INDEX_FILE).read_text()[:-1])
+    decentra("library", "show", tmp_path).refused(5, "corrupt")
