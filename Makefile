@@ -37,7 +37,7 @@ check: .venv/.dev ## check style, types, imports, dependencies and proto/; build
 	$(BIN)/lint-imports
 	$(BIN)/deptry decentra
 	$(BIN)/python -m tests.documents.wire --check
-	$(BIN)/mkdocs build -q -f tests/documents/mkdocs.yml
+	$(BIN)/python -m mkdocs build -q -f tests/documents/mkdocs.yml
 
 docs: .venv/.dev ## write the generated documents
 	$(BIN)/python -m tests.documents.generate

@@ -9,6 +9,8 @@ theme: readthedocs
 
 plugins:
   - search
+  - autorefs:
+      resolve_closest: true  # a public name is also documented with its package
   - mkdocstrings:
       handlers:
         python:
@@ -54,15 +56,16 @@ nav:
       - measurements.md
       - Examples: repository/peers/README.md
       - repository/CHANGELOG.md
-  - Python API:
+  - Public interface:
       - api/index.md
+      - api/command-line.md
+  - Internals:
+      - repository/decentra/ARCHITECTURE.md
+      - repository/proto/README.md
       - api/recipes.md
       - api/modular.md
       - api/models.md
       - api/config.md
-  - Internals:
-      - repository/decentra/ARCHITECTURE.md
-      - repository/proto/README.md
       - api/protocol.md
       - api/numerics.md
       - api/peer.md

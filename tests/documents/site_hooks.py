@@ -1,10 +1,12 @@
 """Adds to the site the README, and whatever pages link to outside of docs/.
 
-So the same relative links work in a clone and on the site. MkDocs calls the two `on_` functions.
+So the same relative links work in a clone and on the site. It also appends the docstrings of the
+public names to the page that lists them. MkDocs calls the two `on_` functions.
 """
 
 from __future__ import annotations
 
+import json
 import posixpath
 import re
 from pathlib import Path
@@ -12,6 +14,8 @@ from pathlib import Path
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
+
+from tests.support.public_interface import PYTHON_PAGE, python_names
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -48,4 +52,16 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
         target = (Path(page.file.abs_src_path).parent / link[0]).resolve()
         return posixpath.relpath(place_of(target), posixpath.dirname(page.file.src_uri) or ".")
 
-    return RELATIVE_LINK.sub(relocate, markdown)
+    markdown = RELATIVE_LINK.sub(relocate, markdown)
+    if Path(page.file.abs_src_path).samefile(PYTHON_PAGE):
+        markdown += public_docstrings()
+    return markdown
+
+
+def public_docstrings() -> str:
+    """Returns the mkdocstrings directives for the public names, without their other members."""
+    directives = ["\n## Reference"]
+    for path, entry in python_names().items():
+        options = {"heading_level": 3, "members": list(entry.members), "inherited_members": True}
+        directives.append(f"::: {path}\n    options: {json.dumps(options)}")
+    return "\n\n".join(directives)

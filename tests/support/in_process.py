@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from decentra.cli.main import run
+from tests.support.public_interface import check_json_keys
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,7 @@ class CommandResult:
 
 
 def decentra(*args: str | Path) -> CommandResult:
-    """Runs one command to its end."""
+    """Runs one command to its end, and checks that its JSON output has the public keys."""
     out = io.StringIO()
     err = io.StringIO()
     original_argv = sys.argv
@@ -59,4 +60,7 @@ def decentra(*args: str | Path) -> CommandResult:
             code = run()
     finally:
         sys.argv = original_argv
-    return CommandResult(code, out.getvalue(), err.getvalue())
+    result = CommandResult(code, out.getvalue(), err.getvalue())
+    if "--json" in args and result.out.endswith("}\n"):
+        check_json_keys(list(map(str, args)), result.json)
+    return result

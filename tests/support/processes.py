@@ -32,6 +32,7 @@ from tests.support.command_line import CLI_MODULE, MANY_USES, data_options, loop
 from tests.support.event_log import Event, EventLog
 from tests.support.fork_server import ForkedProcess, ForkRequest, fork
 from tests.support.in_process import decentra
+from tests.support.public_interface import check_json_keys
 from tests.support.runs import ENDLESS, scratch_run
 
 DEADLINE_S = 60.0  # a loaded machine imports torch slowly
@@ -210,7 +211,9 @@ class Command:
         lines = self.out_since_start.splitlines()
         if not lines or not lines[-1].startswith('{"') or not lines[-1].endswith("}"):
             return {}
-        return json.loads(lines[-1])
+        report = json.loads(lines[-1])
+        check_json_keys(self.args, report)
+        return report
 
     def events(self, name: str) -> list[Event]:
         """Returns the logged events with this name. The command needs `--log-json`."""
