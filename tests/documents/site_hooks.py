@@ -62,6 +62,7 @@ def public_docstrings() -> str:
     """Returns the mkdocstrings directives for the public names, without their other members."""
     directives = ["\n## Reference"]
     for path, entry in python_names().items():
-        options = {"heading_level": 3, "members": list(entry.members), "inherited_members": True}
+        members = list(entry.members)
+        options = {"heading_level": 3, "members": members, "inherited_members": members}
         directives.append(f"::: {path}\n    options: {json.dumps(options)}")
     return "\n\n".join(directives)

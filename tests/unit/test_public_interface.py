@@ -20,6 +20,7 @@ import pytest
 
 import decentra
 from decentra.deltas.outer.optimizers import ENTRY_POINT_GROUP
+from decentra.demo.swarm import DemoResult
 from decentra.errors import ExitCode
 from decentra.ids import RunId
 from decentra.monitoring import prometheus
@@ -250,6 +251,10 @@ def test_json_keys_are_listed_for_each_public_command_that_prints_json() -> None
     commands = {path for path, items in command_line()["Commands"].items() if "--json" in items}
     groups = {group.partition(" --")[0] for group in command_line()["JSON output"]}
     assert groups == commands | {"any failed command"}
+
+
+def test_the_result_of_the_demo_has_the_public_keys() -> None:
+    assert set(command_line()["JSON output"]["demo"]) <= inspect.get_annotations(DemoResult).keys()
 
 
 @pytest.mark.parametrize(
