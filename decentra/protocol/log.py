@@ -293,7 +293,7 @@ class Participant:
     invite: Label = ""
     data_size: DataSize | None = None
     is_excused: bool = False
-    expires_at_s: Count = 0
+    expires_at_s: Annotated[Count, Field(exclude_if=lambda value: value == 0)] = 0
 
     @property
     def size(self) -> int:

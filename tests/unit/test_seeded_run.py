@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -69,7 +70,8 @@ def run_seeded(name: str) -> dict[str, Any]:
     manifest = run.manifest
     learners = {}
     for index, text in enumerate(TEXTS.values()):
-        learners[f"peer-{index}"] = run.learner(SeededWindows(text, manifest.max_length))
+        learner = run.learner(SeededWindows(text, manifest.max_length))
+        learners[f"peer-{index}"] = replace(learner, has_personal_invite=False)  # all bounds apply
     swarm = run.swarm(learners)
     held_out = "".join(text[:200] for text in TEXTS.values())
     held_out_tokens = torch.tensor(list(held_out.encode()))

@@ -10,7 +10,7 @@ from decentra.config import StopSpec
 from decentra.config.sections import AdmissionSpec
 from decentra.errors import Refused
 from decentra.ids import PeerId
-from decentra.protocol import log, roster
+from decentra.protocol import log, roster, serialization
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.coordinator import Coordinator, Order, RosterOrder
 from decentra.protocol.messages import Role
@@ -70,7 +70,9 @@ def test_only_an_unused_invite_expires() -> None:
 
 
 def test_the_log_of_an_older_format_gets_no_new_field() -> None:
-    assert sync_run(BEN, format=13).state.participants == {"ben": log.Participant("ben", "first")}
+    snapshot = sync_run(BEN, format=13).state.snapshot()
+    assert snapshot.participants == (log.Participant("ben", "first"),)
+    assert b"expires_at_s" not in serialization.pack(snapshot)
 
 
 def test_an_async_run_waits_for_no_invitee() -> None:
