@@ -199,22 +199,23 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
 def _advise_to_train_again(state: RunState, name: str, lacking_rounds: Sequence[int]) -> str:
     """Suggests a command that repeats the rounds in which a peer's training was lost.
 
-    `decentra resume` extends a finished run with more epochs. Rounds before the last `resume` are
-    ignored, because rolling back that far would also discard the extension.
+    A suggested rollback never discards the whole model, nor the rounds before a `decentra resume`.
+    Those can only be made up for by more epochs.
     """
-    first = next((number for number in lacking_rounds if number > state.resumed.num_rounds), None)
-    if first is None:
+    if all(number <= state.resumed.num_rounds for number in lacking_rounds):
         return ""
-    if first - 1 in state.kept_rounds:
+    earlier_ends = state.milestones - {state.num_rounds} if state.is_over else state.milestones
+    last_kept = max([state.resumed.num_rounds, *earlier_ends])
+    first = next((number for number in lacking_rounds if number > last_kept), 0)
+    if first > 1 and first - 1 in state.kept_rounds:
         discarded = format_rounds(range(first, len(state.closed_rounds) + 1))
         return (
             f"If {name} will take part, the organiser can discard {discarded}, and have all peers "
             f"train again:{_order('rollback', '--to', first - 1)}"
         )
-    advice = f"The host no longer stores round {first - 1}."
     if state.is_over and state.progress == 1:
-        advice += f" The organiser can have all peers repeat their epochs:{_order('resume')}"
-    return advice
+        return f"The organiser can have all peers repeat their epochs:{_order('resume')}"
+    return "After the last round, 'decentra resume' has all peers repeat their epochs."
 
 
 def _explain_cuts(state: RunState, participant: log.Participant) -> str:

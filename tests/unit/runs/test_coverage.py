@@ -114,7 +114,7 @@ def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path
     page = public_status(run.status())
     peers = {peer["name"]: (peer["coverage"], peer["absence"]) for peer in page["peers"]}
     assert peers == {"host": (None, ""), "anna": (1, ""), "*ben": (0, "excused")}
-    assert page["warning"].endswith("again:\n    decentra rollback 'my run' --to 0")
+    assert page["warning"].endswith("'decentra resume' has all peers repeat their epochs.")
     assert "allow" not in page["warning"]
 
     training = sync_record(report_result(run.state, 1), report_coverage(run.state)["unfinished"])
@@ -278,3 +278,23 @@ def test_one_clipped_slice_does_not_deepen_the_rollback_for_a_missed_round() -> 
     (warning,) = run.status()["coverage_warnings"]
     assert warning.endswith("--to 3")
     assert "malicious" not in warning
+
+
+@pytest.mark.parametrize(("num_before", "advice"), [(0, "resume 'my run'"), (1, "--to 2")])
+def test_no_advice_discards_the_rounds_before_a_resume(num_before: int, advice: str) -> None:
+    """Ben joins a stopped and resumed run, after `num_before` further rounds."""
+    run = SlicedRun(anna=8, ben=8)
+    del run.state.participants["ben"]
+    for _ in range(2):
+        run.close(anna=1)
+    run.write(log.Ended("stopped"))
+    run.write(log.Resumed(ResumePoint(2)))
+    for _ in range(num_before):
+        run.close(anna=1)
+    run.write(log.Participant("ben", data_size=DataSize(8, 8)))
+    for _ in range(2 - num_before):
+        assert "--to 0" not in run.status()["warnings"]["coverage"]
+        run.close(anna=1, ben=1)
+    run.write(log.Ended("finished"))
+    (warning,) = run.status()["coverage_warnings"]
+    assert warning.endswith(advice)
