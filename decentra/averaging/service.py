@@ -261,6 +261,10 @@ class Service:
             _share_cost(jobs, spent_s + time.thread_time() - began_s)
             await asyncio.sleep(PAUSE_PER_PEER_S * num_receivers)
 
+    def begin_without_peers(self) -> None:
+        """Lets `run` begin its term at once, in a temporary service that no peer connects to."""
+        self._barrier.open()
+
     async def _begin_term(self) -> None:
         self._end_if_superseded()
         self.blocked_reason = ""

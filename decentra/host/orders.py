@@ -25,7 +25,7 @@ from decentra.protocol.messages import RestorePoint, RestorePoints
 from decentra.protocol.names import Subject
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import with_folder
-from decentra.runs.run_dir import LOG_FILE, RunDir
+from decentra.runs.run_dir import INVITE_FILE, LOG_FILE, RunDir
 from decentra.runtime.event_loop import locked_dir
 from decentra.runtime.system import DiscardedEvents
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
@@ -169,19 +169,20 @@ async def open_organiser(
 ) -> AsyncIterator[Organiser]:
     """Yields an `Organiser` that can resume a run or start a stage even if no host is running.
 
-    If the run's log is in this directory and no host has it open, a temporary service is started in
-    this process. The arguments and exceptions are the same as for `Organiser`.
+    If no host has this directory open, a temporary service is started in this process, unless the
+    run's log is on another machine. The arguments and exceptions are the same as for `Organiser`.
     """
     from decentra.host.service import averaging_service
 
     manifest = run.manifest()
     with ExitStack() as stack:
-        has_log = (run.host / LOG_FILE).exists()
-        if services or not has_log or not _try_to_lock(stack, run):
+        is_hosted_here = (run.host / LOG_FILE).exists() or not (run.host / INVITE_FILE).exists()
+        if services or not is_hosted_here or not _try_to_lock(stack, run):
             yield Organiser(run, services)
             return
         listen = join_address(LOOPBACK, 0)
         async with averaging_service(run, manifest, listen, DiscardedEvents()) as running:
+            running.service.begin_without_peers()
             yield _OfflineOrganiser(run, running.service)
 
 

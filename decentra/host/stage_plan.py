@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from itertools import pairwise
 
 from decentra.config import DatasetSpec, StopSpec, parse_config
 from decentra.config.sections import MAX_COUNT
-from decentra.config.stages import MAX_STAGES, MIN_COOLDOWN_ROUNDS, StageSpec
+from decentra.config.stages import MAX_STAGES, MAX_WARMUP_ROUNDS, MIN_COOLDOWN_ROUNDS, StageSpec
 from decentra.errors import ConfigError
 from decentra.protocol.run_state import RunState
 
@@ -84,7 +85,7 @@ def plan_stage(state: RunState, request: StageRequest, present_lr: float) -> Sta
     present = state.stage.spec
     if present.number == MAX_STAGES:
         raise ConfigError(f"a run has at most {MAX_STAGES} stages; start a new run from its model")
-    floor = state.manifest.inner.floor_fraction if request.lr_floor is None else request.lr_floor
+    floor = _present_floor(state) if request.lr_floor is None else request.lr_floor
     stable_lr = request.learning_rate or present.stable_lr
 
     if request.is_cooldown:
@@ -100,7 +101,7 @@ def plan_stage(state: RunState, request: StageRequest, present_lr: float) -> Sta
     else:
         stop = _remaining_budget(state).model_dump()
         lr_decay = _remaining_decay(state)
-        peak_lr = request.learning_rate or (present_lr if lr_decay == 1 else present.peak_lr)
+        peak_lr = request.learning_rate or _remaining_peak(state, present_lr)
 
     final_lr = floor * peak_lr
     keeps_schedule = not (request.is_cooldown or request.is_extension or request.learning_rate)
@@ -111,7 +112,7 @@ def plan_stage(state: RunState, request: StageRequest, present_lr: float) -> Sta
         "stop": stop,
         "start_lr": present_lr,
         "peak_lr": peak_lr,
-        "final_lr": final_lr if lr_decay else peak_lr,
+        "final_lr": final_lr,
         "stable_lr": stable_lr,
         "lr_decay": lr_decay,
         "dataset": request.dataset,
@@ -119,6 +120,32 @@ def plan_stage(state: RunState, request: StageRequest, present_lr: float) -> Sta
     stage = parse_config(StageSpec, fields, "stage")
     stage.check_fits(state.manifest)
     return stage
+
+
+def _present_floor(state: RunState) -> float:
+    """Returns the latest `--lr-floor`, or the manifest's floor if no stage has changed it.
+
+    A stage stores only its final learning rate. The ratio to its peak is the floor, unless the
+    stage took over the final learning rate of its predecessor, or has none.
+    """
+    floor = state.manifest.inner.floor_fraction
+    for before, spec in pairwise(stage.spec for stage in state.stages):
+        has_same_end = spec.final_lr == min(before.final_lr, spec.peak_lr)
+        keeps_schedule = has_same_end and spec.stable_lr == before.stable_lr
+        is_constant = not spec.lr_decay and spec.final_lr == spec.peak_lr
+        if spec.peak_lr and not (keeps_schedule or is_constant):
+            floor = spec.final_lr / spec.peak_lr
+    return floor
+
+
+def _remaining_peak(state: RunState, present_lr: float) -> float:
+    """Returns the peak learning rate with which a new stage continues the present schedule."""
+    present = state.stage.spec
+    if _remaining_decay(state) < 1:
+        return present.peak_lr
+    if present.number == 1:  # may follow any scheduler of transformers
+        return present_lr
+    return present.learning_rate(state.progress or 0.0, num_rounds=MAX_WARMUP_ROUNDS)
 
 
 def _extended_decay(state: RunState, stop: StopSpec) -> float:

@@ -1,9 +1,9 @@
 """`decentra show`: describes a run, so that a user can decide whether to join it.
 
-The description is based on the manifest, which is the run's immutable configuration. For runs with
-custom training loops, it also lists the model's tensors by role: shared tensors are synchronised
-between peers, frozen tensors are not trained, and personal tensors are trained but stay on each
-peer.
+The description is based on the manifest, which is the run's immutable configuration, and on the
+budget, learning rate and dataset of the current stage. For runs with custom training loops, it also
+lists the model's tensors by role: shared tensors are synchronised between peers, frozen tensors are
+not trained, and personal tensors are trained but stay on each peer.
 """
 
 from __future__ import annotations
@@ -29,12 +29,13 @@ from decentra.cli.joining import privacy
 from decentra.cli.joining.join import TrustTokenizerOpt
 from decentra.cli.joining.show_rows import show_rows
 from decentra.cli.output import how_to_join, print_json, print_table
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
     from decentra.deltas.fragments.layout import Layout
     from decentra.protocol.auth.invite import Invite
+    from decentra.protocol.run_state import RunState
 
 ROLES = ("shared", "frozen", "personal")
 NORM_STATISTICS = (".running_mean", ".running_var")
@@ -79,40 +80,61 @@ def show(
             "--columns, --sft and --trust-tokenizer only affect the data preview; add --data FILE"
         )
 
-    invite, manifest, clock_offset_s = _read_run(invite_source)
+    invite, state, clock_offset_s = _read_run(invite_source)
+    manifest = state.manifest
     tensors = _read_tensors(invite_source, invite, manifest) if _has_custom_loops(manifest) else {}
     if as_json:
-        print_json(_to_json(invite, manifest, clock_offset_s) | {"tensors": tensors or None})
+        print_json(_to_json(invite, state, clock_offset_s) | {"tensors": tensors or None})
     else:
-        _print_description(invite, manifest, tensors)
+        _print_description(invite, state, tensors)
 
 
-def _read_run(source: str) -> tuple[Invite, Manifest, float]:
-    """Returns the run's invite, its manifest, and the host's clock offset in seconds.
+def _read_run(source: str) -> tuple[Invite, RunState, float]:
+    """Returns the run's invite, its manifest and stages, and the host's clock offset in seconds.
 
-    The manifest is fetched from the host, unless `source` is a run directory that was never hosted.
+    They are fetched from the host, unless `source` is a run directory whose host is not running.
     """
     from decentra.protocol.auth.invite import Invite
-    from decentra.runs.run_dir import LOG_FILE, RunDir
+    from decentra.runs.reading.folder_reader import read_run_state
+    from decentra.runs.run_dir import INVITE_FILE, RunDir
     from decentra.runtime.event_loop import run_once
 
     root = organiser_folder(source)
-    if root is not None and not (RunDir(root).host / LOG_FILE).exists():
-        run = RunDir(root)
-        manifest = run.manifest()
-        return Invite(manifest.run_id(), run.run_key().public), manifest, 0.0
-    invite = parse_invite_argument(source)
-    manifest, clock_offset_s = run_once(lambda: _fetch_manifest(invite))
-    return invite, manifest, clock_offset_s
+    if root is None or (RunDir(root).host / INVITE_FILE).exists():
+        invite = parse_invite_argument(source)
+        try:
+            return invite, *run_once(lambda: _fetch_stages(invite))
+        except Unreachable:
+            if root is None:
+                raise
+    run = RunDir(root)
+    return Invite(run.manifest().run_id(), run.run_key().public), read_run_state(run), 0.0
 
 
-async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
-    """Returns the run's manifest, and the host's clock minus the local clock in seconds."""
+async def _fetch_stages(invite: Invite) -> tuple[RunState, float]:
+    """Returns a state with the run's stages, and the host's clock minus the local clock."""
+    from decentra.protocol.run_state import RunState
     from decentra.runs.reading.reader import open_reader
 
     async with open_reader(invite, needs_weights=False) as reader:
         manifest, channel = await reader.client.describe()
-        return manifest, channel.clock_offset_s
+        state = (await reader.status()).state if manifest.has_stages else RunState(manifest)
+        return state, channel.clock_offset_s
+
+
+def _present_settings(state: RunState) -> Manifest:
+    """Returns the manifest with the budget, learning rate and dataset of the current stage."""
+    staged = state.staged_manifest
+    stop = staged.stop.model_copy(update={"peers": state.manifest.stop.peers})
+    return staged.model_copy(update={"stop": stop, "dataset": state.dataset})
+
+
+def _describe_stage(state: RunState) -> dict[str, str]:
+    if not state.staged:
+        return {}
+    stage = state.stage
+    start = f"{stage.spec.number}, after round {stage.start.num_rounds}"
+    return {"stage": f"{start}: {stage.describe()}"}
 
 
 def _read_tensors(source: str, invite: Invite, manifest: Manifest) -> dict[str, list[str]]:
@@ -163,15 +185,16 @@ def _describe_tensors(tensors: Mapping[str, list[str]]) -> dict[str, str]:
     return rows
 
 
-def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[str, Any]:
+def _to_json(invite: Invite, state: RunState, clock_offset_s: float) -> dict[str, Any]:
     from decentra.cli.needs import base_model_name, describe_model, describe_needs, planned_figures
     from decentra.devices.forecast import forecast_resources
 
+    manifest = _present_settings(state)
     size = manifest.model.size
     expert_fraction = manifest.experts_per_peer / manifest.model.num_experts
     return {
         "ok": True,
-        "run": manifest.run_id(),
+        "run": invite.run_id,
         "name": manifest.name,
         "description": manifest.description,
         "licence": manifest.licence,
@@ -195,6 +218,7 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
         "needs": describe_needs(manifest),
         "admission": manifest.admission.mode,
         "fine_tunes": base_model_name(manifest) if manifest.model.is_pretrained else None,
+        "stage": state.stage.spec.number,
         "stop": manifest.stop.model_dump(),
         "clock_offset_s": round(clock_offset_s, 2),
         "leaves_your_machine": privacy.LEAVES_YOUR_MACHINE,
@@ -202,19 +226,19 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
     }
 
 
-def _print_description(
-    invite: Invite, manifest: Manifest, tensors: Mapping[str, list[str]]
-) -> None:
+def _print_description(invite: Invite, state: RunState, tensors: Mapping[str, list[str]]) -> None:
     from decentra.cli.needs import describe_model, describe_needs
 
+    manifest = _present_settings(state)
     print_table(
         {
-            "run": f"{manifest.name}  {manifest.run_id()[:12]}",
+            "run": f"{manifest.name}  {invite.run_id[:12]}",
             "description": manifest.description or "-",
             "run by": _describe_organiser(invite, manifest),
             "licence": manifest.licence,
             "model": describe_model(manifest),
             **_describe_tensors(tensors),
+            **_describe_stage(state),
             "data": _describe_data(manifest),
             **describe_needs(manifest),
             "leaves your machine": privacy.LEAVES_YOUR_MACHINE,

@@ -57,9 +57,7 @@ def stage(
     ] = None,
     lr_floor: Annotated[
         float | None,
-        typer.Option(
-            help="the final learning rate as a fraction of the peak; default: the run's setting"
-        ),
+        typer.Option(help="the final learning rate as a fraction of the peak; default: unchanged"),
     ] = None,
     dataset: DatasetOpt = None,
     dataset_config: DatasetConfigOpt = None,

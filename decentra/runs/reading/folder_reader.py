@@ -35,6 +35,7 @@ from decentra.protocol.messages import (
     SwarmView,
 )
 from decentra.protocol.requests import GetBlob
+from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
 from decentra.runs.cache import model_folder
 from decentra.runs.losses import without_discarded
@@ -169,7 +170,7 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
     """Opens the organiser's run directory. A host must have run in it at least once."""
     manifest = run.manifest()
     folder = Folder(run.host)
-    trust = TrustChain(manifest.run_id(), folder.read(RUN_PUBLIC_KEY_FILE) or b"")
+    trust = _trust_of(run)
     events = LogEvents(run=trust.run_id[:8])
     events.emit("reading-folder", reason=f"the host is offline; reading weights from {run.root}")
     replica = _replica_state(folder, "Start 'decentra host' once, to fetch the weights")
@@ -184,6 +185,20 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
             run.host, signed_log, blobs, run.layout(manifest), files, history, replica.checkpoints
         )
         yield FolderReader(manifest, events, trust, stored)
+
+
+def read_run_state(run: RunDir) -> RunState:
+    """Returns the state at the end of the log in the organiser's run directory, if it has a log."""
+    if not (run.host / LOG_FILE).is_file():
+        return RunState(run.manifest())
+    signed_log = SignedLog(run.manifest(), _trust_of(run))
+    with _scratch_folder() as scratch:
+        _read_host_log(run.host / LOG_FILE, scratch, signed_log)
+    return signed_log.state
+
+
+def _trust_of(run: RunDir) -> TrustChain:
+    return TrustChain(run.manifest().run_id(), Folder(run.host).read(RUN_PUBLIC_KEY_FILE) or b"")
 
 
 @contextmanager

@@ -200,3 +200,35 @@ def test_a_budget_beyond_a_float_is_refused_and_can_still_be_described() -> None
     with pytest.raises(ConfigError, match="at most"):
         StageRequest(is_cooldown=True, num_rounds=huge).check(has_dataset=False)
     assert new_run(StopSpec(tokens=huge, rounds=huge)).stage.describe()
+
+
+@pytest.mark.parametrize("floor", [0.0, 0.3])
+@pytest.mark.parametrize("scheduler", ["warmup_stable_decay", "constant"])
+@pytest.mark.parametrize(
+    "between",
+    [
+        {"learning_rate": LR / 2},
+        {"dataset": DATASET},
+        {"is_extension": True, "num_rounds": 30},
+        {"is_cooldown": True, "num_rounds": 30},
+    ],
+)
+def test_later_stages_inherit_the_floor(
+    floor: float, scheduler: str, between: dict[str, Any]
+) -> None:
+    sft = {"learning_rate": LR, "lr_scheduler_type": scheduler}
+    state = new_run(StopSpec(rounds=100), dataset=DATASET, sft=sft)
+    start(state, lr_floor=floor)
+    train(state, 90)
+    start(state, **between)
+    train(state, 5)
+    start(state, is_cooldown=True, num_rounds=10)
+    assert state.stage.spec.final_lr == pytest.approx(floor * state.stage.spec.peak_lr)
+
+
+def test_a_new_dataset_does_not_cut_a_warm_up_short() -> None:
+    state = new_run(StopSpec(rounds=100), dataset=DATASET)
+    train(state, 80)
+    start(state, learning_rate=10 * LR)
+    start(state, dataset=DATASET)
+    assert state.stage.spec.peak_lr == pytest.approx(10 * LR)
