@@ -14,7 +14,7 @@ from typing import Protocol
 
 from decentra.errors import HostBusy, IntegrityError, Refused
 from decentra.ids import Digest
-from decentra.protocol import log, serialization
+from decentra.protocol import lineage, log, serialization
 from decentra.protocol.bounds import Count, Fraction
 from decentra.protocol.messages import RestorePoint, RoundCheckpoint
 from decentra.protocol.requests import LocalPeer
@@ -78,8 +78,15 @@ class Rollbacks:
         # are faster to restore than replaying all updates from the initial weights.
         valid = filter(self.state.has_round, (*historic, *self._stored_rounds()))
         by_round = {point.round: point for point in valid}
-        by_round.pop(self.state.num_rounds, None)
+        if not self._can_undo_rollback():
+            by_round.pop(self.state.num_rounds, None)
         return sorted(by_round.values())
+
+    def _can_undo_rollback(self) -> bool:
+        """Returns whether the run was rolled back from a round with a permanent checkpoint."""
+        number = self.state.num_rounds
+        is_rolled_back = lineage.restored_in(self.state.branch_points, number) != number
+        return is_rolled_back and number in self.state.milestones
 
     async def prepare(self, order: RollbackOrder) -> log.Rollback:
         """Writes the target weights to disk, and returns the log entry for the rollback.

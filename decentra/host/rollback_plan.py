@@ -49,7 +49,8 @@ def plan_rollback(
             `lr_factor`.
         Refused: The host cannot restore that round. The message lists the available rounds.
     """
-    if to_round >= state.num_rounds:
+    reachable = {point.round: point.weights for point in points if state.has_round(point)}
+    if to_round >= state.num_rounds and to_round not in reachable:
         raise ConfigError(
             f"--to: expected a round before the latest round ({state.num_rounds}), got {to_round}"
         )
@@ -58,7 +59,6 @@ def plan_rollback(
             "--lr-factor: the peers of this run set the learning rate in their custom training "
             "loops. Omit this option, and ask them to lower the learning rate there"
         )
-    reachable = {point.round: point.weights for point in points if state.has_round(point)}
     if to_round not in reachable:
         raise _refusal(f"round {to_round}", reachable)
     description = _describe(state, to_round)
@@ -102,6 +102,8 @@ def _refusal(wanted: str, reachable: Collection[int]) -> Refused:
 
 
 def _describe(state: RunState, number: int) -> str:
+    if number == state.num_rounds:
+        return f"This undoes the last rollback, and restores the checkpoint of round {number}."
     target = f"round {number}" if number else "its initial weights"
     discarded = range(number + 1, max(number + 1, state.num_rounds) + 1)
     text = (

@@ -285,7 +285,9 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         round_length="" if swarm.is_stopping else describe_round_length(live, manifest),
         few_rounds=with_folder(warn_of_few_rounds(state), run_dir),
         stages=_stage_reports(state),
-        kept_rounds=sorted(state.milestones),
+        kept_rounds=sorted(
+            state.milestones & {each.point.round for each in diagnostics.checkpoints}
+        ),
         coverage_warnings=[with_folder(warning, run_dir) for warning in warnings],
         term=[state.term.generation, state.term.start],
         is_host_away=run.view_of is not None,

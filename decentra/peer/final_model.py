@@ -37,10 +37,12 @@ async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> di
     with locked_dir(root):
         try:
             summary = await export.pull(invite, target, own_folder=root)
-        except (Unreachable, Refused, IntegrityError) as error:
-            reason = f"cannot pull from the host, so this peer uses its local weights ({error})"
+        except (Unreachable, Refused, IntegrityError, export.ResultUnavailable) as error:
+            reason = f"cannot pull from the host, so this peer saves its last round ({error})"
             LogEvents(run=invite.run_id[:8]).emit("reading-folder", reason=reason)
-            return await export.pull(root, target)
+            return await export.pull(
+                root, target, round_number="last" if manifest.is_sync else None
+            )
         if state_dir.has_large_weights(manifest):
             state_dir.delete_weights(root)
     return summary

@@ -67,6 +67,16 @@ def is_ancestor(
     return branch == 0 and number <= last_round
 
 
+def restored_in(branch_points: Sequence[BranchPoint], number: int) -> int:
+    """Returns the round that a rollback restored during round `number`, or else `number`.
+
+    A rollback does not reset the round counter of an asynchronous run. The same number then stands
+    for the weights before the rollback, and for the restored weights after it.
+    """
+    restored = [point.restored_round for point in branch_points if point.first_round == number]
+    return restored[-1] if restored else number
+
+
 def includes_commit(last_commits: Sequence[CommitId], commit: CommitId) -> bool:
     """Returns whether a log includes a commit.
 

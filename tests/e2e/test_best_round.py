@@ -72,8 +72,9 @@ def test_a_run_that_overfits_hands_over_an_earlier_round(
     scored = decentra("eval", joined["model"], "--data", validation, "--json", "--examples", "0")
     assert scored.json["loss"] == pytest.approx(anna["loss"], rel=1e-3)
 
-    with pytest.warns(match=rf"result \(round {best}\), so the last round is used instead"):
-        from_peer = decentra("pull", joined["state_dir"], tmp_path / "own", "--json")
+    pull_from_peer = ("pull", joined["state_dir"], tmp_path / "own")
+    decentra(*pull_from_peer).refused(2, f"result is round {best}", "--round last")
+    from_peer = decentra(*pull_from_peer, "--round", "last", "--json")
     assert from_peer.json["weights"] == last["weights"]
 
 

@@ -144,9 +144,31 @@ def test_a_finished_model_outlasts_an_extension_and_a_rollback(tmp_path: Path) -
         cluster.restart_host(host, run, invite)
         answer = decentra("rollback", str(run.root), "--to", str(decay_round), "--yes")
         assert "Stage 2 still applies" in answer.out, answer.err
+        kept = cluster.run("pull", invite, tmp_path / "kept", "--round", str(last_round))
+        assert kept["weights"] == finished["weights"]
+        assert cluster.run("pull", invite, tmp_path / "restored")["num_rounds"] == decay_round
+        cluster.run("rollback", run.root, "--to", str(last_round), "--yes")
+        assert cluster.run("pull", invite, tmp_path / "restored")["weights"] == finished["weights"]
+        cluster.run("rollback", run.root, "--to", str(decay_round), "--yes")
         peer.start().wait_for_success(DEADLINE_S)
 
         kept = cluster.run("pull", invite, tmp_path / "kept", "--round", str(last_round))
         assert kept["weights"] == finished["weights"]
         cluster.run("pull", invite, tmp_path / "extended")
         assert "Stage 2" in (tmp_path / "extended" / "README.md").read_text()
+
+
+@pytest.mark.slow
+def test_stages_and_show_need_no_running_host(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        run = cluster.init("stop.rounds=9")
+        cluster.run("stage", run.root, "--extend", "--rounds", "11")
+        host = cluster.host(run).start()
+        shown = cluster.run("show", cluster.invite_of(host))
+        assert (shown["stage"], shown["stop"]["rounds"]) == (2, 20)
+        assert shown["run"] == run.manifest().run_id()
+
+        host.interrupt()
+        cluster.run("stage", run.root, "--lr", "1e-4")
+        shown = cluster.run("show", run.root)
+        assert (shown["stage"], shown["sft"]["learning_rate"]) == (3, 1e-4)

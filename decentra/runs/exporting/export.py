@@ -21,7 +21,7 @@ from decentra.config import Manifest
 from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.devices.forecast import FLOAT_BYTES
 from decentra.devices.memory import check_resources
-from decentra.errors import ConfigError, Refused, Unreachable
+from decentra.errors import ConfigError
 from decentra.hub.files import BASE_FOLDER, SHARD_BYTES
 from decentra.hub.sanitiser import BASE_CONFIG
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE, copy_model
@@ -29,7 +29,6 @@ from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.hf.pretrained import load_model_config
 from decentra.models.hf.row_arguments import write_row_arguments
 from decentra.models.hf.tokenizer import check_chat_template_files
-from decentra.protocol import log
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import report_coverage, without_experts
@@ -59,6 +58,10 @@ from decentra.storage.output_folder import OutputFolder
 LAST_ROUNDS_POLL_S = 1.0
 
 RoundChoice = int | Literal["last"] | None  # None stands for the run's result
+
+
+class ResultUnavailable(ConfigError):
+    """The source does not store the round that the run has chosen as its result."""
 
 
 @dataclass(frozen=True)
@@ -149,7 +152,7 @@ async def _export(
     coverage = report_coverage(before.state, details["num_rounds"])
 
     num_averaged = 1
-    is_newest = options.round_number is None and details["num_rounds"] >= before.state.num_rounds
+    is_newest = options.round_number is None and weights.num_rounds >= before.state.num_rounds
     if is_newest and is_averaged(reader.manifest, before.state.stage.spec, before.state.progress):
         with activity.step("averaging the last rounds"):
             num_averaged = await average_last_rounds(reader, weights)
@@ -200,7 +203,7 @@ async def _export(
 
 
 async def _fetch_round(reader: RunReader, state: RunState, choice: RoundChoice) -> FetchedWeights:
-    """Fetches the chosen round. Warns and fetches the last round if the result is unavailable."""
+    """Fetches the chosen round. Other weights are never substituted for it."""
     if isinstance(choice, int):
         return await fetch_weights(reader, choice)
     result = state.result
@@ -214,12 +217,11 @@ async def _fetch_round(reader: RunReader, state: RunState, choice: RoundChoice) 
             activity.print_line(reason)
         try:
             return await fetch_weights(reader, result.round)
-        except (ConfigError, Refused, Unreachable) as error:
-            warnings.warn(
-                f"could not fetch the run's result (round {result.round}), so the last round is "
-                f"used instead: {error}",
-                stacklevel=1,
-            )
+        except ConfigError as error:
+            raise ResultUnavailable(
+                f"the run's result is round {result.round}: {error}. Pull from the host, or get "
+                "the last round instead with 'decentra pull --round last'"
+            ) from None
     return await fetch_weights(reader)
 
 
@@ -277,7 +279,7 @@ async def _wait_for_last_rounds(reader: RunReader) -> None:
 
 def _position_in_log(weights: FetchedWeights) -> dict[str, Any]:
     return {
-        "num_rounds": log.num_rounds(weights.states.values()),
+        "num_rounds": weights.num_rounds,
         "rounds": {fragment: state.num_updates for fragment, state in weights.states.items()},
         "weights": {fragment: state.weights for fragment, state in weights.states.items()},
     }

@@ -10,7 +10,7 @@ Shapes: N is the number of values in a fragment.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,12 +21,13 @@ from decentra.deltas.compression.packet import decode_packet, max_packet_bytes
 from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.devices.forecast import FLOAT_BYTES
 from decentra.errors import ConfigError, IntegrityError, Refused, Unreachable
-from decentra.ids import FragmentId, experts_of
-from decentra.protocol import log
+from decentra.ids import Digest, FragmentId, experts_of
+from decentra.protocol import lineage, log
+from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log import FragmentState
+from decentra.protocol.messages import RestorePoint, RoundCheckpoint
 from decentra.protocol.removal import Removal, plan_removal
 from decentra.protocol.requests import GetBlob
-from decentra.protocol.run_state import RunState
 from decentra.runs.exporting.weight_average import mean_of_last, num_entries_to_read, updates_before
 from decentra.runs.reading.reader import RunReader
 from decentra.runtime import activity
@@ -44,11 +45,14 @@ class FetchedWeights:
         vectors: The flattened fp32 weights of each fragment, of shape [N]. `average_last_rounds`
             and `reset_experts` modify them in place.
         states: The version of each fragment's weights (digest, log entry and round).
+        num_rounds: The round that produced these weights. After a rollback, this can be lower than
+            the round counters in `states`.
     """
 
     layout: Layout
     vectors: dict[FragmentId, Tensor]
     states: dict[FragmentId, FragmentState]
+    num_rounds: int
 
 
 async def fetch_weights(reader: RunReader, round_number: int | None = None) -> FetchedWeights:
@@ -61,16 +65,17 @@ async def fetch_weights(reader: RunReader, round_number: int | None = None) -> F
     if round_number is None:
         return await _fetch_newest(reader, layout)
 
-    state = (await reader.retry(reader.status)).state
-    if round_number == state.num_rounds:
+    status = await reader.retry(reader.status)
+    if round_number == _round_of_newest(status):
+        expected = _digest_of(status.state.fragment_states)
         weights = await _fetch_newest(reader, layout)
-        if _is_round(weights, state, round_number):
+        if _digest_of(weights.states) == expected:
             return weights
         del weights  # the run has advanced in the meantime
-        state = (await reader.retry(reader.status)).state
-    index = await _fetch_index(reader, state, round_number)
+        status = await reader.retry(reader.status)
+    index, expected = await _fetch_index(reader, status, round_number)
     weights = await _fetch_kept_round(reader, layout, index, round_number)
-    if not _is_round(weights, state, round_number):
+    if _digest_of(weights.states) != expected:
         raise IntegrityError(
             f"the stored weights do not match round {round_number} in the log; try again, or "
             "contact the run's organiser"
@@ -86,13 +91,31 @@ def _with_progress(layout: Layout) -> Iterator[Fragment]:
         num_done += fragment.num_elements
 
 
-def _is_round(weights: FetchedWeights, state: RunState, number: int) -> bool:
-    if not state.manifest.is_sync:  # each fragment has its own round counter
-        return log.num_rounds(weights.states.values()) == number
-    digest = log.digest_of_all(
-        {fragment: each.weights for fragment, each in weights.states.items()}
-    )
-    return number <= len(state.closed_rounds) and digest == state.weights_of_round(number)
+def _digest_of(states: Mapping[FragmentId, FragmentState]) -> Digest:
+    return log.digest_of_all({fragment: state.weights for fragment, state in states.items()})
+
+
+def _checkpoints(status: RunStatus) -> dict[int, RoundCheckpoint]:
+    """Returns the source's checkpoints by round, except those that hold rolled-back weights."""
+    state = status.state
+    checkpoints = {}
+    for checkpoint in status.diagnostics.checkpoints:
+        number = checkpoint.point.round
+        is_rolled_back = lineage.restored_in(state.branch_points, number) != number
+        is_replaced = is_rolled_back and number not in state.milestones
+        if state.has_round(checkpoint.point) and not is_replaced:
+            checkpoints[number] = checkpoint
+    return checkpoints
+
+
+def _round_of_newest(status: RunStatus) -> int | None:
+    """Returns the number that stands for the newest weights, or None if there is none."""
+    state = status.state
+    number = lineage.restored_in(state.branch_points, state.num_rounds)
+    newest = RestorePoint(number, state.last_move, _digest_of(state.fragment_states))
+    checkpoint = _checkpoints(status).get(number)
+    is_other = checkpoint is not None and checkpoint.point.weights != newest.weights
+    return number if state.has_round(newest) and not is_other else None
 
 
 async def _fetch_newest(reader: RunReader, layout: Layout) -> FetchedWeights:
@@ -102,7 +125,9 @@ async def _fetch_newest(reader: RunReader, layout: Layout) -> FetchedWeights:
         blob, state = await reader.retry(partial(_fetch_fragment, reader, fragment))
         vectors[fragment.id] = decode_weights(fragment, blob)
         states[fragment.id] = state
-    return FetchedWeights(layout, vectors, states)
+    branch_points = (await reader.retry(reader.status)).state.branch_points
+    num_rounds = lineage.restored_in(branch_points, log.num_rounds(states.values()))
+    return FetchedWeights(layout, vectors, states, num_rounds)
 
 
 async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes, FragmentState]:
@@ -124,17 +149,22 @@ async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes,
     raise Unreachable(refusals[0])
 
 
-async def _fetch_index(reader: RunReader, state: RunState, round_number: int) -> RoundIndex:
-    checkpoints = (await reader.retry(reader.status)).diagnostics.checkpoints
-    indexes = {each.point.round: each.index for each in checkpoints if state.has_round(each.point)}
-    if round_number in indexes:
-        return RoundIndex.parse(await reader.blob(indexes[round_number], MAX_INDEX_BYTES))
+async def _fetch_index(
+    reader: RunReader, status: RunStatus, round_number: int
+) -> tuple[RoundIndex, Digest]:
+    """Returns the files of an earlier round, and the digest of the weights that they must give."""
+    state = status.state
+    checkpoints = _checkpoints(status)
+    if checkpoint := checkpoints.get(round_number):
+        index = RoundIndex.parse(await reader.blob(checkpoint.index, MAX_INDEX_BYTES))
+        return index, checkpoint.point.weights
 
     history = await reader.retry(reader.round_history)
     historic = () if history is None else history.rounds[: len(state.kept_rounds)]
     if history is not None and round_number in historic:
-        return history.index_of(round_number)
-    choices = format_rounds({*historic, *indexes, state.num_rounds})
+        return history.index_of(round_number), state.weights_of_round(round_number)
+    newest = lineage.restored_in(state.branch_points, state.num_rounds)
+    choices = format_rounds({*historic, *checkpoints, newest})
     raise ConfigError(
         f"no checkpoint for round {round_number}; available: {choices}. Only the host stores "
         "earlier rounds"
@@ -145,7 +175,7 @@ async def _fetch_kept_round(
     reader: RunReader, layout: Layout, index: RoundIndex, round_number: int
 ) -> FetchedWeights:
     listed = {files.fragment: files for files in index.fragments if files.checkpoints}
-    weights = FetchedWeights(layout, {}, {})
+    weights = FetchedWeights(layout, {}, {}, round_number)
     for fragment in _with_progress(layout):
         files = listed.get(fragment.id)
         if files is None:
