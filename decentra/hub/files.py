@@ -12,7 +12,7 @@ import json
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -195,7 +195,8 @@ def save_tensors(path: Path, tensors: dict[str, Tensor]) -> None:
     path.touch()
     mode = path.stat().st_mode
     safetensors.torch.save_file(tensors, path, metadata={"format": "pt"})
-    path.chmod(mode)  # safetensors makes the file readable only by its owner.
+    with suppress(OSError):  # A mounted share may have no modes.
+        path.chmod(mode)  # safetensors makes the file readable only by its owner.
 
 
 def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> None:

@@ -449,6 +449,5 @@ def changes_of_b_matrices(b_matrices: Mapping[str, Tensor]) -> dict[str, ChangeT
 
 
 def add_product(left: Tensor, right: Tensor, weight: Tensor) -> Tensor:
-    """Returns `weight + left @ right`, computed in fp32 and cast to the weight's dtype."""
-    merged = weight.to(torch.float32, copy=True).addmm_(left, right)
-    return merged.to(weight.dtype)
+    """Returns `weight + left @ right` in fp32."""
+    return weight.to(torch.float32, copy=True).addmm_(left, right)

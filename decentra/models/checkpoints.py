@@ -259,7 +259,7 @@ def rewrite_tensors(
     Args:
         config: The model's configuration.
         weights: The checkpoint files.
-        changes: Maps names in `tensor_shapes` to functions that return the modified tensor.
+        changes: Maps names in `tensor_shapes` to functions that return the modified tensor in fp32.
 
     Raises:
         IntegrityError: If a tensor to modify is missing or does not match the configuration.
@@ -272,7 +272,7 @@ def rewrite_tensors(
     def change(name: str, tensor: Tensor, first_expert: int) -> Tensor:
         if name not in fused:
             return changes[name](tensor) if name in changes else tensor
-        stack = tensor.clone()
+        stack = tensor.to(torch.float32, copy=True)
         for number, values in enumerate(stack, start=first_expert):
             matrix = fused[name].orient(values)
             matrix.copy_(change(fused[name].expert_names[number], matrix, 0))

@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError
@@ -24,9 +25,11 @@ from decentra.models.checkpoints import (
     tensor_shapes,
     write_model,
 )
+from decentra.models.hf.dtypes import with_dtype
 from decentra.models.hf.export import with_older_rope_keys
 from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm
 from decentra.models.hf.quantization import saved_quantization
+from decentra.storage.output_folder import SCRATCH_PREFIX, check_writable, top_level_names
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -63,6 +66,7 @@ def save_checkpoint(
     files: Mapping[str, bytes] = {},
     *,
     named_like: Iterable[str] | None = None,
+    dtype: torch.dtype | None = None,
 ) -> None:
     """Atomically writes a new model folder that transformers can load.
 
@@ -73,6 +77,7 @@ def save_checkpoint(
         files: The contents of auxiliary files, such as tokenizer files, keyed by file name.
         named_like: The tensor names of a reference checkpoint. The output follows the same naming
             convention.
+        dtype: The dtype to declare in config.json. Defaults to the dtype in `config`.
 
     Raises:
         ConfigError: If the folder is not empty or a tensor has the wrong shape.
@@ -87,6 +92,8 @@ def save_checkpoint(
         return tensor
 
     config_file = sanitiser.sanitise(CONFIG_FILE, _serialize_config(config))
+    if dtype is not None:
+        config_file = with_dtype(config_file, dtype)
     with atomic_folder(folder) as draft:
         write_model(draft, config, read_checked, named_like=named_like)
         sanitiser.write(draft, {**files, CONFIG_FILE: config_file})
@@ -94,33 +101,40 @@ def save_checkpoint(
 
 @contextmanager
 def atomic_folder(folder: Path) -> Iterator[Path]:
-    """Yields a temporary folder that is renamed to `folder` on success and deleted on error.
+    """Yields a temporary folder whose contents become `folder` on success. It is deleted on error.
+
+    An existing folder is filled rather than replaced, because it may be a mount point.
 
     Args:
         folder: The destination, which must be empty or not exist. See `check_target`.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as temporary:
+    scratch_parent = folder if folder.is_dir() else folder.parent
+    with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=scratch_parent) as temporary:
         draft = Path(temporary) / "draft"
         draft.mkdir()
         yield draft
-        if folder.exists():
-            folder.rmdir()
-        draft.rename(folder)
+        check_target(folder)  # it may have been filled in the meantime
+        if not folder.exists():
+            draft.rename(folder)
+            return
+        for path in list(draft.iterdir()):
+            path.rename(folder / path.name)
 
 
 def check_target(folder: Path) -> None:
-    """Raises ConfigError if writing a model to `folder` would overwrite anything."""
+    """Raises ConfigError if writing a model to `folder` would fail, or overwrite anything."""
     if folder.resolve() == Path.cwd():
         raise ConfigError(
             f"{folder} is the current folder, which cannot be replaced; specify a new folder"
         )
-    is_empty = folder.is_dir() and not any(folder.iterdir())
+    is_empty = folder.is_dir() and not top_level_names(folder)
     if folder.is_symlink() or (folder.exists() and not is_empty):
         raise ConfigError(
             f"{folder} already exists and will not be overwritten; "
             "remove it or specify a new folder"
         )
+    check_writable(folder)
 
 
 def _serialize_config(config: PreTrainedConfig) -> bytes:

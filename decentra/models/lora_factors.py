@@ -42,7 +42,7 @@ class LowRankChange:
     is_of_expert: bool = False
 
     def added_to(self, weight: Tensor) -> Tensor:
-        """Returns `weight` plus the update, computed in fp32 and cast to the weight's dtype."""
+        """Returns `weight` plus the update, in fp32."""
         factors = (self.a_RI.T, self.b_OR.T) if self.is_transposed else (self.b_OR, self.a_RI)
         return add_product(*factors, weight)
 
@@ -67,7 +67,7 @@ def with_changes(checkpoint: CheckpointReader, changes: LoraFactors) -> ReadTens
 
     def read(name: str) -> Tensor:
         weight = checkpoint(name)
-        return changes[name].added_to(weight.float()) if name in changes else weight
+        return changes[name].added_to(weight) if name in changes else weight
 
     return read
 

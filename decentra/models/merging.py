@@ -1,4 +1,4 @@
-"""Merges an adapter into its base model and saves the result in the base model's format.
+"""Merges an adapter into its base model and saves the result in the base model's layout.
 
 The original tensor names and config.json keys are preserved because other programs depend on
 them. `save_pretrained` would use the conventions of the installed transformers version instead,
@@ -19,7 +19,8 @@ from decentra.errors import ConfigError
 from decentra.hub import sanitiser
 from decentra.hub.files import CONFIG_FILE, TensorFiles, write_weights
 from decentra.models.checkpoints import ChangeTensor, rewrite_tensors
-from decentra.models.hf.dequantized import DTYPE, BitsAndBytesFiles, DequantizedFiles
+from decentra.models.hf.dequantized import BitsAndBytesFiles, DequantizedFiles
+from decentra.models.hf.dtypes import DEFAULT_DTYPE, to_saved_dtype
 from decentra.models.hf.pretrained import build_meta_model, load_model_config
 from decentra.models.hf.quantization import is_bitsandbytes, is_dequantized, saved_quantization
 from decentra.runtime import activity
@@ -28,7 +29,12 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
 
-def merge_adapter(changes: Mapping[str, ChangeTensor], base: Path, folder: Path) -> None:
+def merge_adapter(
+    changes: Mapping[str, ChangeTensor],
+    base: Path,
+    folder: Path,
+    dtype: torch.dtype = DEFAULT_DTYPE,
+) -> None:
     """Merges an adapter into the base model's weights and writes them one tensor at a time.
 
     A quantized model is saved dequantized, because requantizing the merged weights would lose
@@ -39,6 +45,7 @@ def merge_adapter(changes: Mapping[str, ChangeTensor], base: Path, folder: Path)
             `adapters.changes_of_b_matrices` creates such a mapping.
         base: The folder that contains the base model and its weights.
         folder: The output folder.
+        dtype: The dtype of the saved weights.
 
     Raises:
         ConfigError: If the base model's format is not supported.
@@ -47,7 +54,8 @@ def merge_adapter(changes: Mapping[str, ChangeTensor], base: Path, folder: Path)
     config = load_model_config(base)
     with _open_as_plain(base, config) as weights:
         tensors = rewrite_tensors(config, weights, changes)
-        write_weights(folder, _with_progress(tensors, len(list(weights))))
+        saved = ((name, to_saved_dtype(tensor, dtype)) for name, tensor in tensors)
+        write_weights(folder, _with_progress(saved, len(list(weights))))
 
 
 def merged_config(base: Path) -> bytes:
@@ -69,16 +77,15 @@ def _open_as_plain(base: Path, config: PreTrainedConfig) -> TensorFiles:
     settings = saved_quantization(config)
     if settings is None:
         return TensorFiles(base)
-    dtype: Any = config.dtype if config.dtype in (torch.float32, torch.float16) else DTYPE
     if is_dequantized(config):
-        return DequantizedFiles(base, settings, dtype)
+        return DequantizedFiles(base, settings, torch.float32)
     if not is_bitsandbytes(config):
         raise ConfigError(
             f"--merge cannot read the quantized weights in {base}; pull the adapter without --merge"
         )
     layers = build_meta_model(config).modules()
     is_transposed = any(isinstance(layer, Conv1D) for layer in layers)
-    return BitsAndBytesFiles(base, dtype, is_transposed=is_transposed)
+    return BitsAndBytesFiles(base, torch.float32, is_transposed=is_transposed)
 
 
 def _with_progress(

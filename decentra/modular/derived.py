@@ -21,6 +21,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import torch
 from torch import Tensor
 
 from decentra.config import ADAPTER
@@ -31,13 +32,19 @@ from decentra.hub.sanitiser import ADAPTER_WEIGHTS, PROMPT_FORMAT_FILE
 from decentra.models.checkpoints import CheckpointReader, ReadTensor
 from decentra.models.folder import atomic_folder, save_checkpoint
 from decentra.models.hf import card
+from decentra.models.hf.dtypes import DEFAULT_DTYPE, to_saved_dtype
 from decentra.models.hf.export import write_small_files
-from decentra.models.hf.pretrained import serialize_adapter_config
+from decentra.models.hf.pretrained import (
+    build_meta_model,
+    count_parameters,
+    serialize_adapter_config,
+)
 from decentra.models.hf.row_arguments import read_row_arguments
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.models.lora_factors import LoraFactors, to_peft
 from decentra.modular.sources import Source
 from decentra.runtime import activity
+from decentra.storage.files import check_free_disk
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -52,12 +59,15 @@ class Derivation:
         sources: The source models or adapters.
         base: The common base model of the sources, if any.
         weights: The merge weight of each source. Defaults to equal weights.
+        dtype: The dtype of a full model. By default, it is fp32 if an adapter is merged in, and
+            otherwise each tensor keeps its dtype.
     """
 
     command: str
     sources: Sequence[Source]
     base: Source | None = None
     weights: Sequence[float] = ()
+    dtype: torch.dtype | None = None
 
     @property
     def parents(self) -> list[Source]:
@@ -94,18 +104,25 @@ class Derivation:
                 naming convention is also used.
 
         Raises:
+            ConfigError: If the disk has too little space.
             IntegrityError: If a tensor is not finite. In that case nothing is written.
         """
-        main_dtype = like.weights.main_dtype()
+        has_adapter = any(source.is_adapter for source in self.sources)
+        dtype = self.dtype or (DEFAULT_DTYPE if has_adapter else None)
+        main_dtype = dtype or like.weights.main_dtype()
+        num_bytes = main_dtype.itemsize * count_parameters(build_meta_model(config))
+        check_free_disk(target, num_bytes, f"the model in {main_dtype}")
 
         def read_checked(name: str) -> Tensor:
             activity.set_progress(name)
-            dtype = like(name).dtype if name in like.shapes else main_dtype
-            return _check_finite(name, read(name).to(dtype))
+            if dtype is not None:
+                return _check_finite(name, to_saved_dtype(read(name), dtype))
+            own_dtype = like(name).dtype if name in like.shapes else main_dtype
+            return _check_finite(name, read(name).to(own_dtype))
 
         named_like = like.weights if config.model_type == like.config.model_type else None
         files = self._files(target.name, "transformers")
-        save_checkpoint(target, config, read_checked, files, named_like=named_like)
+        save_checkpoint(target, config, read_checked, files, named_like=named_like, dtype=dtype)
 
     def save_adapter(self, target: Path, factors: LoraFactors) -> None:
         """Saves an adapter for the base model. Raises IntegrityError if a tensor is not finite."""

@@ -47,7 +47,7 @@ from decentra.models.hf.pretrained import load_model_config
 from decentra.modular.sources import Report, Source, common_base, open_base, open_source
 from decentra.runs.loading import load_for_inference
 from decentra.runtime import activity
-from decentra.storage.output_folder import SCRATCH_PREFIX
+from decentra.storage.output_folder import SCRATCH_PREFIX, check_writable
 
 
 def add_adapters(
@@ -85,6 +85,8 @@ def add_adapters(
     existing = read_library(folder) if is_library(folder) else None
     if existing is None:
         check_target(folder)
+    else:
+        check_writable(folder)
     if data and len(data) != len(specs):
         raise ConfigError(
             f"expected --data for each of {len(specs)} adapters, got {len(data)}; "

@@ -25,6 +25,7 @@ from decentra.inference.evaluation.scores import Scores
 from decentra.inference.evaluation.scoring import score_rows
 from decentra.models.evaluate import evenly_spaced_indices
 from decentra.models.folder import check_target
+from decentra.models.hf.dtypes import parse_dtype
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.hf.row_arguments import read_row_arguments
 from decentra.models.lora_factors import LoraFactors, with_changes
@@ -94,6 +95,7 @@ def merge(
     *,
     rows: MergeRows = MergeRows(),
     is_whole: bool = False,
+    dtype: str | None = None,
 ) -> Report:
     """Merges models or adapters, saves the result and returns a report.
 
@@ -106,6 +108,8 @@ def merge(
         base: The common base model. Defaults to the base model in the adapter configs.
         rows: The data for regmean, soup selection and the evaluation report.
         is_whole: Whether to save a full model even if the result could be an adapter.
+        dtype: The dtype of a full model: "float32" (the default), "bfloat16" or "float16". 16 bits
+            round small weight changes away.
 
     Raises:
         ConfigError: If the models are incompatible with each other or with the settings, or if
@@ -116,9 +120,13 @@ def merge(
     check_target(target)
     config.check(len(models))
     rows.check(config.method, len(models))
+    saved_dtype = parse_dtype(dtype)
     with ExitStack() as stack:
         sources, below = open_sources(stack, models, base)
-        origin = Derivation("merge", sources, below, config.weights_of(len(sources)))
+        origin = Derivation("merge", sources, below, config.weights_of(len(sources)), saved_dtype)
+        makes_adapter = _has_only_adapters(origin) and config.method in (*LINEAR_METHODS, "regmean")
+        if dtype is not None and makes_adapter and not is_whole:
+            raise ConfigError("--dtype has no effect on an adapter; add --whole, or omit it")
         _check_has_effect(origin, config, rows, is_whole=is_whole)
         held_out = [
             stack.enter_context(_open_rows(origin.lead, location, rows.columns))

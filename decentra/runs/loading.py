@@ -353,8 +353,9 @@ def _load_adapted(folder: Path, base: str) -> Model:
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
 
     with adapter_view(folder, load_model_config(base)):  # validates before loading the base model
-        model = _load_fitting(base)
-    if adapts_experts and named_projections(model):  # the base experts are quantized or on disk
+        # `add_adapters` supports only one rank for all layers.
+        model = _load_fitting(base, adapts_experts=adapts_experts and not adapter.rank_pattern)
+    if adapts_experts and named_projections(model):  # the base experts have fewer than 32 bits
         add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
         load_adapter(model, adapter, folder)
         return model
@@ -363,7 +364,7 @@ def _load_adapted(folder: Path, base: str) -> Model:
     return adapted.merge_and_unload() if adapts_experts else adapted
 
 
-def _load_fitting(source: Path | str) -> PreTrainedModel:
+def _load_fitting(source: Path | str, *, adapts_experts: bool = False) -> PreTrainedModel:
     meta_model = build_meta_model(load_model_config(source))
     if Path(source).is_dir():  # do not misreport a wrong config.json as too little memory
         with TensorFiles(Path(source)) as weights:
@@ -383,10 +384,12 @@ def _load_fitting(source: Path | str) -> PreTrainedModel:
     if is_packed and not size.possible_bits:
         warnings.warn(f"to fit in memory, the model is loaded in {plan.bits} bits", stacklevel=2)
     folder = Path(tempfile.gettempdir()) if plan.is_on_disk else None
+    # PEFT adds an adapter to the weights of fused experts, where 16 bits would round it away.
+    would_round = adapts_experts and dtype != torch.float32
     return load_base(
         source,
         FrozenStorage(plan.bits, folder=folder),
-        separates_experts=has_experts and is_packed,
+        separates_experts=has_experts and (is_packed or would_round),
         device=devices.activate(plan.device),
         dtype=dtype,
     )

@@ -53,6 +53,7 @@ from decentra.simulation.arms import read_initial_weights
 from decentra.simulation.recipe import check_has_no_budget, digest_of_inputs, open_run
 from decentra.simulation.swarm import CommonModel, Weights
 from decentra.storage.files import Folder
+from decentra.storage.output_folder import check_writable
 from decentra.storage.tensor_file import encode_tensors, open_tensors
 from decentra.train.evaluation import GeneralTextLoss
 from decentra.train.optimizer_state import OptimizerFile, save_interval_s
@@ -139,6 +140,7 @@ def _workspace(target: Path) -> Iterator[Path]:
     """
     target = target.resolve()
     folder = target.with_name(f".{target.name}.decentra-unfinished")
+    check_writable(folder)
     target.parent.mkdir(parents=True, exist_ok=True)
     create_private_dir(folder)
     lock = FileLock(folder / "lock", blocking=False)

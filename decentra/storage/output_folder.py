@@ -2,20 +2,26 @@
 
 Each output folder has an index, `LIST_FILE`, with the name, size and mtime of every generated file.
 A file that matches its index entry is safe to delete when the command runs again. Any other file
-was added or edited by the user, and is never deleted or overwritten.
+was added or edited by the user, and is never deleted or overwritten. The index of a model also
+names its run, and only a model of the same run replaces it.
 """
 
 from __future__ import annotations
 
+import filecmp
 import json
 import os
+import shutil
 import tempfile
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
 from decentra.errors import ConfigError
+from decentra.ids import RunId
+from decentra.runtime import activity
 from decentra.storage.files import Folder
 
 LIST_FILE = ".decentra-files.json"
@@ -38,7 +44,8 @@ class OutputFolder:
         command: The command's name, which is stored in the index to identify the folder's owner.
 
     Raises:
-        ConfigError: `root` is a file, or a non-empty folder that this command did not write.
+        ConfigError: `root` is a file, a non-empty folder that this command did not write, or is not
+            writable.
     """
 
     def __init__(self, root: Path, command: str) -> None:
@@ -46,24 +53,33 @@ class OutputFolder:
         self._command = command
         if os.path.lexists(root) and not root.is_dir():
             raise ConfigError(f"{root} is a file; use a new or empty folder")
-        listed = self._read_list()
-        if listed is None and _top_level_names(root):
+        listed, self._run = self._read_list()
+        if listed is None and top_level_names(root):
             raise ConfigError(
                 f"{root} is not empty, and 'decentra {command}' has no record of writing its "
                 "files. Use a new or empty folder"
             )
         self._listed = listed or set()
+        check_writable(root)
 
     @contextmanager
-    def replacing(self) -> Iterator[Path]:
+    def replacing(self, run: RunId) -> Iterator[Path]:
         """Yields a staging folder, and moves the staged files into `root` on success.
 
         The staged files replace the previous output. If the `with` block raises, `root` is left
         unchanged. The caller may put temporary files in the staging folder's parent.
 
+        Earlier releases did not record the run in the index. Their output is therefore moved to a
+        folder next to `root`, unless the new output has the same weights.
+
+        Args:
+            run: The run whose model the block writes.
+
         Raises:
-            ConfigError: A new file would overwrite one of the user's files.
+            ConfigError: The folder has the model of another run, or a new file would overwrite one
+                of the user's files.
         """
+        self._check_replaceable(run)
         self.root.parent.mkdir(parents=True, exist_ok=True)
         scratch_parent = self.root if self.root.is_dir() else self.root.parent
         with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=scratch_parent) as scratch:
@@ -73,6 +89,9 @@ class OutputFolder:
 
             new_files = _files_in(draft)
             self._check_free([file.name for file in new_files])
+            if self._run is None and not self._has_same_weights(draft):
+                self._move_listed_aside()
+            self._run = run
             # Index both old and new files first. Otherwise, a crash during the move would leave
             # unindexed files, which would later be mistaken for user files.
             self._write_list(self._listed | new_files)
@@ -104,6 +123,35 @@ class OutputFolder:
             files = _files_in(self.root)
             self._write_list(file for file in files if file.name.partition("/")[0] in names)
 
+    def _check_replaceable(self, run: RunId) -> None:
+        listed_names = {file.name for file in self._listed}
+        present = [file for file in _files_in(self.root) if file.name in listed_names]
+        if present and self._run not in (None, run):
+            raise ConfigError(
+                f"{self.root} has the model of another run ({self._run!s:.12}, not {run[:12]}), "
+                "which would be lost. Use a new folder, or delete this one first"
+            )
+        self._check_free([file.name for file in present])
+        if present and self._run is None:
+            check_writable(self.root.resolve().parent)
+
+    def _has_same_weights(self, draft: Path) -> bool:
+        files = _files_in(self.root) & self._listed
+        names = [file.name for file in files if file.name.endswith(".safetensors")]
+        equal, _, _ = filecmp.cmpfiles(self.root, draft, names, shallow=False)
+        return len(equal) == len(names)
+
+    def _move_listed_aside(self) -> None:
+        root = self.root.resolve()
+        candidates = (root.with_name(f"{root.name}-previous-{number}") for number in count(1))
+        aside = next(path for path in candidates if not os.path.lexists(path))
+        for file in _files_in(root) & self._listed:
+            (aside / file.name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(root / file.name, aside / file.name, copy_function=shutil.copyfile)
+        activity.print_line(
+            f"the earlier model in {self.root} may be from another run, so it was moved to {aside}"
+        )
+
     def _check_free(self, names: Collection[str]) -> None:
         """Raises ConfigError if writing the paths in `names` would clobber a user file.
 
@@ -133,20 +181,35 @@ class OutputFolder:
                 with suppress(OSError):  # the directory is not empty
                     (self.root / parent).rmdir()
 
-    def _read_list(self) -> set[_ListedFile] | None:
+    def _read_list(self) -> tuple[set[_ListedFile] | None, RunId | None]:
+        """Returns the files and the run in this command's index, as far as they are recorded."""
         with suppress(OSError, ValueError, TypeError, KeyError, RecursionError):
             contents = json.loads((self.root / LIST_FILE).read_bytes())
             if contents["command"] == self._command:
-                return {_ListedFile(*entry) for entry in contents["files"]}
-        return None
+                return {_ListedFile(*entry) for entry in contents["files"]}, contents.get("run")
+        return None, None
 
     def _write_list(self, files: Iterable[_ListedFile]) -> None:
-        contents = {"command": self._command, "files": sorted(files)}
+        contents = {"command": self._command, "run": self._run, "files": sorted(files)}
         Folder(self.root).replace(LIST_FILE, json.dumps(contents).encode())
-        (self.root / LIST_FILE).chmod(0o644)  # so other users can copy the folder
+        with suppress(OSError):  # a mounted share may have no modes
+            (self.root / LIST_FILE).chmod(0o644)  # so other users can copy the folder
 
 
-def _top_level_names(root: Path) -> list[str]:
+def check_writable(folder: Path) -> None:
+    """Raises ConfigError unless files can be created in `folder`, which need not exist yet."""
+    absolute = folder.absolute()
+    existing = next(path for path in (absolute, *absolute.parents) if os.path.lexists(path))
+    try:
+        with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=existing) as scratch:
+            (Path(scratch) / "probe").write_text("probe")
+    except OSError as error:
+        raise ConfigError(
+            f"cannot write to {existing} ({error.strerror}); choose another folder than {folder}"
+        ) from None
+
+
+def top_level_names(root: Path) -> list[str]:
     """Returns the entries of `root`, excluding temporary staging folders."""
     names = os.listdir(root) if root.is_dir() else []
     return [name for name in names if not name.startswith(SCRATCH_PREFIX)]
@@ -155,7 +218,7 @@ def _top_level_names(root: Path) -> list[str]:
 def _files_in(root: Path) -> set[_ListedFile]:
     """Lists the files under `root` recursively, without following symlinks."""
     files = set()
-    pending = [root / name for name in _top_level_names(root) if name != LIST_FILE]
+    pending = [root / name for name in top_level_names(root) if name != LIST_FILE]
     while pending:
         path = pending.pop()
         if path.is_dir() and not path.is_symlink():

@@ -84,10 +84,11 @@ class RescuedCopies:
         shutil.rmtree(draft, ignore_errors=True)
         create_private_dir(draft / self.blob_folder)
         for name in (*self.run_files, *(f"{self.blob_folder}/{each}" for each in set(digests))):
-            if (self.root / name).is_dir():
-                shutil.copytree(self.root / name, draft / name, copy_function=_link_or_copy)
-            elif (self.root / name).is_file():
-                _link_or_copy(self.root / name, draft / name)
+            # `shutil.copytree` would fail on a mounted share, where modes cannot be changed.
+            for path in filter(Path.is_file, [self.root / name, *(self.root / name).rglob("*")]):
+                target = draft / path.relative_to(self.root)
+                create_private_dir(target.parent)
+                _link_or_copy(path, target)
         sync_dir(draft / self.blob_folder)
         for name, content in (files | {_DESCRIPTION_FILE: serialization.to_bytes(copy)}).items():
             Folder(draft).replace(name, content)
@@ -100,7 +101,7 @@ class RescuedCopies:
         shutil.rmtree(self.root / copy.path, ignore_errors=True)
 
 
-def _link_or_copy(source: str | Path, target: str | Path) -> None:
+def _link_or_copy(source: Path, target: Path) -> None:
     """Hard-links a file, or copies it if that fails. Peers never modify files in place."""
     try:
         os.link(source, target)

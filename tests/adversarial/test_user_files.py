@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -10,15 +12,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from decentra.config import PeerConfig
 from decentra.errors import ConfigError
+from decentra.hub.files import save_tensors
 from decentra.ids import RunId
+from decentra.models.folder import atomic_folder, check_target
 from decentra.protocol.auth.invite import Invite
 from decentra.runs.peer_state import claim_state_dir, state_dir
 from decentra.storage.output_folder import LIST_FILE, SCRATCH_PREFIX, OutputFolder
 from tests.support.in_process import decentra
 from tests.support.pretrained import pretrained
+
+RUN = RunId("a" * 64)
 
 
 def write(folder: Path, files: Mapping[str, str]) -> None:
@@ -32,9 +39,9 @@ def contents(folder: Path) -> dict[str, str]:
     return {path.relative_to(folder).as_posix(): path.read_text() for path in paths}
 
 
-def pull(target: Path, files: Mapping[str, str]) -> None:
+def pull(target: Path, files: Mapping[str, str], run: RunId = RUN) -> None:
     """Writes files in the way that `decentra pull` does."""
-    with OutputFolder(target, "pull").replacing() as draft:
+    with OutputFolder(target, "pull").replacing(run) as draft:
         write(draft, files)
 
 
@@ -55,6 +62,63 @@ def test_a_file_of_the_user_in_the_way_stops_the_pull(name: str, tmp_path: Path)
     with pytest.raises(ConfigError, match="would be overwritten"):
         pull(tmp_path, dict.fromkeys(["README.md", "LICENSE", "base/a", "config.json"], "2"))
     assert contents(tmp_path) == before
+
+
+def test_the_model_of_another_run_is_not_replaced(tmp_path: Path) -> None:
+    pull(tmp_path, {"model.safetensors": "first"})
+    with pytest.raises(ConfigError, match="another run"):
+        pull(tmp_path, {"adapter_model.safetensors": "second"}, RunId("b" * 64))
+    assert contents(tmp_path) == {"model.safetensors": "first"}
+
+
+@pytest.mark.parametrize("weights", ["old", "new"])
+def test_a_model_of_an_unknown_run_is_moved_aside(weights: str, tmp_path: Path) -> None:
+    """Earlier releases wrote no run into the index."""
+    target = tmp_path / "model"
+    old = {"base/model.safetensors": "old", "README.md": "1"}
+    pull(target, old)
+    index = json.loads((target / LIST_FILE).read_text())
+    del index["run"]
+    (target / LIST_FILE).write_text(json.dumps(index))
+    new = {"base/model.safetensors": weights, "README.md": "2"}
+    pull(target, new)
+    assert contents(target) == new
+    assert contents(tmp_path / "model-previous-1") == (old if weights == "new" else {})
+
+
+def test_an_edited_file_stops_the_pull_before_the_download(tmp_path: Path) -> None:
+    pull(tmp_path, {"README.md": "1"})
+    write(tmp_path, {"README.md": "mine"})
+    with pytest.raises(ConfigError, match="would be overwritten"):
+        OutputFolder(tmp_path, "pull").replacing(RUN).__enter__()
+
+
+def test_a_destination_that_cannot_be_written_is_refused_at_once(tmp_path: Path) -> None:
+    write(tmp_path, {"file": "mine"})
+    with pytest.raises(ConfigError, match="cannot write"):
+        check_target(tmp_path / "file/model")
+    with pytest.raises(ConfigError, match="cannot write"):
+        OutputFolder(tmp_path / "file/model", "pull")
+
+
+def test_models_are_saved_on_a_mounted_share(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Modes cannot be changed there, and the mount point cannot be replaced."""
+
+    def refuse(*_: object, **__: object) -> None:
+        raise PermissionError(errno.EPERM, "Operation not permitted")
+
+    share = tmp_path / "share"
+    share.mkdir()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "chmod", refuse)
+        mount_point = os.open(share, os.O_RDONLY)
+        with atomic_folder(share) as draft:
+            save_tensors(draft / "model.safetensors", {"weight": torch.ones(2)})
+        pull(share / "pulled", {"config.json": "1"})
+    assert sorted(os.listdir(mount_point)) == ["model.safetensors", "pulled"]
+    os.close(mount_point)
 
 
 def test_a_name_that_differs_only_in_case_is_in_the_way(tmp_path: Path) -> None:
@@ -83,7 +147,7 @@ def test_links_and_forged_lists_do_not_lead_out_of_the_folder(tmp_path: Path) ->
 def test_an_interrupted_pull_changes_nothing(tmp_path: Path) -> None:
     (tmp_path / f"{SCRATCH_PREFIX}of-a-killed-pull").mkdir()
     pull(tmp_path, {"config.json": "1"})
-    with suppress(KeyboardInterrupt), OutputFolder(tmp_path, "pull").replacing() as draft:
+    with suppress(KeyboardInterrupt), OutputFolder(tmp_path, "pull").replacing(RUN) as draft:
         write(draft, {"config.json": "half"})
         raise KeyboardInterrupt
     assert contents(tmp_path) == {"config.json": "1"}

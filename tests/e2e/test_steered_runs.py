@@ -142,6 +142,7 @@ def test_a_finished_model_outlasts_an_extension_and_a_rollback(tmp_path: Path) -
         host.interrupt()
         cluster.run("stage", run.root, "--extend", "--rounds", "40")
         cluster.restart_host(host, run, invite)
+        assert cluster.run("pull", invite, tmp_path / "kept")["num_rounds"] == last_round
         answer = decentra("rollback", str(run.root), "--to", str(decay_round), "--yes")
         assert "Stage 2 still applies" in answer.out, answer.err
         kept = cluster.run("pull", invite, tmp_path / "kept", "--round", str(last_round))

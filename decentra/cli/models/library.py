@@ -159,8 +159,10 @@ def embed(
         from decentra.hub.sanitiser import ADAPTER_CONFIG
         from decentra.inference.routing.embeddings import embed_questions
         from decentra.inference.routing.encoder import SentenceEncoder
+        from decentra.storage.output_folder import check_writable
     if not (adapter / ADAPTER_CONFIG).is_file():
         raise ConfigError(f"{adapter} is not an adapter folder; create one with 'decentra train'")
+    check_writable(adapter)
 
     contents = embed_questions(SentenceEncoder(encoder), data, parse_columns(columns))
     path = adapter / EMBEDDINGS_FILE

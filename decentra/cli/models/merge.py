@@ -9,6 +9,7 @@ import typer
 
 from decentra.cli.app import ColumnsOpt, JsonOpt, loading_libraries, model_app, parse_columns
 from decentra.cli.models.model import TargetArg
+from decentra.cli.models.pull import DtypeOpt
 from decentra.cli.output import print_json
 from decentra.data.files import check_locations
 from decentra.errors import ConfigError, without_escapes
@@ -56,6 +57,7 @@ def merge_models(
         bool,
         typer.Option("--whole", help="save a full model even if the result could be an adapter"),
     ] = False,
+    dtype: DtypeOpt = None,
     weights: Annotated[str | None, typer.Option(help="one weight per model, e.g. 0.5,0.5")] = None,
     density: Annotated[
         float | None,
@@ -98,7 +100,7 @@ def merge_models(
         only=tuple(only) if only else None,
     )
     rows = MergeRows(data or (), eval_data or (), parse_columns(columns))
-    report = merge(models, target, config, base, rows=rows, is_whole=whole)
+    report = merge(models, target, config, base, rows=rows, is_whole=whole, dtype=dtype)
     if as_json:
         print_json(report)
     else:

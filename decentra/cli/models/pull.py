@@ -31,6 +31,14 @@ if TYPE_CHECKING:
 
 MAX_ROUND_DIGITS = 15
 
+DtypeOpt = Annotated[
+    str | None,
+    typer.Option(
+        help="dtype of a full model: float32 (default), or bfloat16 or float16, which halve the "
+        "size but round small weight changes away"
+    ),
+]
+
 
 @app.command()
 @activity.announce("getting the model")
@@ -46,13 +54,14 @@ def pull(
     target: Annotated[
         Path,
         typer.Argument(
-            help="a new or empty folder, or a previous download to replace", metavar="DIR"
+            help="a new or empty folder, or a previous download of the same run", metavar="DIR"
         ),
     ],
     merge: Annotated[
         bool,
         typer.Option("--merge", help="merge the adapter into its base model, for inference"),
     ] = False,
+    dtype: DtypeOpt = None,
     without: Annotated[
         list[str] | None,
         typer.Option(
@@ -90,6 +99,7 @@ def pull(
             invite_or_folder,
             target,
             is_merged=merge,
+            dtype=dtype,
             without=without or (),
             round_number=round_number,
             add_serving_files=_write_modelfile,

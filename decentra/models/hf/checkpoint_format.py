@@ -1,7 +1,7 @@
 """Records the tensor names and dtype of a run's base checkpoint.
 
 The record is stored with the run as `CHECKPOINT_FORMAT_FILE`. After full fine-tuning, the export
-uses it to save the trained model in the same format as the base checkpoint.
+uses it to save the trained model under the same tensor names as the base checkpoint.
 """
 
 from __future__ import annotations
@@ -12,12 +12,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-import torch
-
 from decentra.hub.files import TensorFiles
 from decentra.hub.sanitiser import CHECKPOINT_FORMAT_FILE
-
-_DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
 
 @dataclass(frozen=True)
@@ -26,11 +22,9 @@ class CheckpointFormat:
 
     Attributes:
         names: The tensor names in the base model's checkpoint.
-        dtype: The dtype of the base model's weights.
     """
 
     names: frozenset[str]
-    dtype: torch.dtype
 
     def warn_of_missing(self, folder: Path) -> None:
         """Warns if any base model tensors are missing from the exported folder."""
@@ -55,9 +49,8 @@ def describe_format(weights: TensorFiles, hub: str | None) -> bytes:
 
 
 def read_format(files: Mapping[str, bytes]) -> CheckpointFormat:
-    """Reads the format from a run's files. A model trained from scratch defaults to fp32."""
+    """Reads the format from a run's files. A model trained from scratch has no tensor names."""
     if CHECKPOINT_FORMAT_FILE not in files:
-        return CheckpointFormat(frozenset(), torch.float32)
+        return CheckpointFormat(frozenset())
     description = json.loads(files[CHECKPOINT_FORMAT_FILE])
-    dtype = _DTYPES.get(description["dtype"], torch.float32)
-    return CheckpointFormat(frozenset(description["names"]), dtype)
+    return CheckpointFormat(frozenset(description["names"]))

@@ -348,8 +348,8 @@ def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None
         folder: The folder that contains the weights.
         files: The run's auxiliary files, keyed by name. If they include `ADAPTER`, the folder is
             written as an adapter.
-        base: The adapter's base model, as an absolute path or as `owner/name@commit` on the Hub.
-            If None, the base model in the adapter's configuration is left unchanged.
+        base: The adapter's base model, as `owner/name@commit` on the Hub, or as a path that is
+            absolute or starts with "./". If None, the adapter's configuration is left unchanged.
 
     Returns:
         The name of the adapter's base model, an empty string if the base model is unknown, or None
@@ -450,7 +450,7 @@ def export_adapter_config(
     if base is None:
         config.setdefault("base_model_name_or_path", None)
         return config
-    if Path(base).is_absolute():  # a local path may contain "@"
+    if Path(base).is_absolute() or base.startswith("./"):  # a local path may contain "@"
         return config | {"base_model_name_or_path": base, "revision": None}
     name, _, revision = base.partition("@")
     return config | {"base_model_name_or_path": name, "revision": revision or None}

@@ -24,7 +24,14 @@ from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
 from decentra.hub.download import NO_WEIGHTS, download_config, download_weights
 from decentra.hub.error_mapping import map_hub_errors
-from decentra.hub.files import CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE, TensorFiles, read_json
+from decentra.hub.files import (
+    BASE_FOLDER,
+    CONFIG_FILE,
+    INDEX_FILE,
+    WEIGHTS_FILE,
+    TensorFiles,
+    read_json,
+)
 from decentra.hub.limits import run_with_limits
 from decentra.models.hf import transformers_internals
 from decentra.models.hf.quantization import keep_differentiable, prepare_loading
@@ -485,6 +492,9 @@ def load_model(source: Path | str, *, has_head: bool = True, **arguments: Any) -
 def load_adapter_config(folder: Path) -> LoraConfig:
     """Returns the PEFT configuration in an adapter's folder.
 
+    If `decentra pull` saved the base model inside the folder, the configuration refers to that
+    copy, wherever the folder is now.
+
     Raises:
         ConfigError: If the configuration is missing or PEFT rejects it.
         IntegrityError: If the file fails the sanitiser's checks.
@@ -493,6 +503,10 @@ def load_adapter_config(folder: Path) -> LoraConfig:
 
     try:
         values = json.loads(sanitiser.read(folder, sanitiser.ADAPTER_CONFIG))
+        named = Path(str(values.get("base_model_name_or_path")))
+        is_local = named.name == BASE_FOLDER and not values.get("revision")
+        if is_local and (folder / sanitiser.BASE_CONFIG).is_file():
+            values["base_model_name_or_path"] = str((folder / BASE_FOLDER).absolute())
         return cast("LoraConfig", get_peft_config(values))
     except (OSError, ValueError, TypeError) as error:
         raise ConfigError(f"{folder}: PEFT cannot load it: {str(error).strip()[:500]}") from None

@@ -9,6 +9,7 @@ configuration and a model card. The run itself is not modified.
 from __future__ import annotations
 
 import asyncio
+import os
 import warnings
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -17,13 +18,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from decentra.config import Manifest
+import torch
+
+from decentra.config import Manifest, RunKind
 from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.devices.forecast import FLOAT_BYTES
 from decentra.devices.memory import check_resources
 from decentra.errors import ConfigError
 from decentra.hub.files import BASE_FOLDER, SHARD_BYTES
 from decentra.hub.sanitiser import BASE_CONFIG
+from decentra.models.hf.dtypes import parse_dtype
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE, copy_model
 from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.hf.pretrained import load_model_config
@@ -44,6 +48,7 @@ from decentra.runs.exporting.training_record import (
     stages_until,
     sync_record,
     with_credit,
+    with_public_names,
 )
 from decentra.runs.exporting.weight_average import is_averaged, to_state_dict
 from decentra.runs.losses import warn_of_model
@@ -66,10 +71,11 @@ class ResultUnavailable(ConfigError):
 
 @dataclass(frozen=True)
 class _PullOptions:
-    """The arguments of `pull`, with `target` as an absolute path."""
+    """The arguments of `pull`. `dtype` is None unless the user chose one."""
 
     target: Path
     is_merged: bool
+    dtype: torch.dtype | None
     without: Sequence[str]
     round_number: RoundChoice
 
@@ -79,6 +85,7 @@ async def pull(
     target: Path,
     *,
     is_merged: bool = False,
+    dtype: str | None = None,
     without: Sequence[str] = (),
     round_number: RoundChoice = None,
     own_folder: Path | None = None,
@@ -88,8 +95,10 @@ async def pull(
 
     Args:
         source: An invite, the run's folder, or a peer's state directory.
-        target: A folder that is new or empty, or that an earlier pull wrote.
+        target: A folder that is new or empty, or that an earlier pull of this run wrote.
         is_merged: Merge the adapter into its base model.
+        dtype: The dtype of a full model: "float32" (the default), "bfloat16" or "float16". 16 bits
+            round small weight changes away.
         without: The peers to remove from the model. Their experts are reset to the initial weights.
         round_number: The round to export: "last", or the number of a round that the host has kept.
             By default, the run's result is exported.
@@ -102,13 +111,14 @@ async def pull(
 
     Raises:
         ConfigError: The options are invalid for this run, or the export would overwrite the user's
-            files.
+            files or the model of another run.
         Unreachable: Neither the host nor any peer responds.
     """
     output = OutputFolder(target, "pull")
     options = _PullOptions(
-        target=await asyncio.to_thread(target.absolute),
+        target=target,
         is_merged=is_merged,
+        dtype=None if dtype is None else parse_dtype(dtype),
         without=without,
         round_number=round_number,
     )
@@ -122,7 +132,7 @@ async def pull(
         check_resources(manifest, target, disk_bytes, weights_bytes)
         is_adapter = manifest.is_adapter and not is_merged
         is_servable = manifest.model.is_pretrained and not is_adapter
-        with output.replacing() as folder:
+        with output.replacing(manifest.run_id()) as folder:
             details = await _export(reader, options, folder)
             if is_servable:
                 add_serving_files(folder)
@@ -179,7 +189,8 @@ async def _export(
     training = with_credit(training, status.state)
     training = replace(training, warning=f"{training.warning} {loss_warning}".strip())
     training = replace(training, stages=stages_until(status.state, details["num_rounds"]))
-    trained = replace(trained, training=training)
+    training = with_public_names(training, status.state)
+    trained = replace(trained, training=training, dtype=options.dtype or trained.dtype)
     # The folder is written in the main thread, so that Ctrl-C can interrupt it.
     if options.is_merged:
         await export_merged(folder, trained, partial(cache_model, reader))
@@ -187,6 +198,8 @@ async def _export(
     else:
         base = await _provide_base_model(reader, options, folder)
         details["base"] = write_result(folder, trained, base)
+        if (folder / BASE_CONFIG).is_file():
+            details["base"] = str(options.target.absolute() / BASE_FOLDER)
     write_prompt_format(folder, _trained_format(status.state))
     write_row_arguments(folder, reader.manifest.sft or {})
 
@@ -253,6 +266,12 @@ def _check_options(manifest: Manifest, options: _PullOptions) -> None:
         raise ConfigError(
             f"--merge merges an adapter into its base model, but {reason}; remove this option"
         )
+    is_full_model = options.is_merged or not manifest.is_adapter
+    if options.dtype is not None and (manifest.kind is RunKind.CUSTOM or not is_full_model):
+        raise ConfigError(
+            "--dtype applies only to the full or merged model of a run from 'decentra init'; "
+            "remove this option, or add --merge for an adapter"
+        )
     if options.without and not manifest.placement.has_fixed_shares:
         raise ConfigError(
             "--without resets the experts that a peer owns, but this run has no owned experts. "
@@ -303,13 +322,25 @@ async def _provide_base_model(reader: RunReader, options: _PullOptions, folder: 
     """Returns the location of an adapter's base model, exporting it too if it is not on the Hub."""
     manifest = reader.manifest
     if BASE_CONFIG in manifest.files:  # `write_result` exports the base model too
-        return str(options.target / BASE_FOLDER)
+        return path_of_base(options.target)
     if manifest.hub is not None or not _has_base_model(manifest):
         return manifest.hub
     (folder / BASE_FOLDER).mkdir()
     cached = await cache_model(reader)
     copy_model(cached, folder / BASE_FOLDER)
-    return str(options.target / BASE_FOLDER)
+    return path_of_base(options.target)
+
+
+def path_of_base(target: Path) -> str:
+    """Returns the path by which an adapter in `target` names the base model inside its folder.
+
+    An absolute path usually contains the login name, and the folder may be published. PEFT resolves
+    the path against the working directory. `load_adapter_config` looks inside the folder instead.
+    """
+    path = target.relative_to(Path.cwd()) if target.is_relative_to(Path.cwd()) else target
+    if path.is_absolute() or os.path.basename(os.path.expanduser("~")) in path.parts:
+        path = Path(target.name)
+    return f"./{(path / BASE_FOLDER).as_posix()}"  # without "./", it could be a name on the Hub
 
 
 async def export_merged(
@@ -318,7 +349,7 @@ async def export_merged(
     """Merges the adapter into the base model, after checking that the base model will fit."""
     manifest = trained.manifest
     size = manifest.model.size
-    model_bytes = 2 * (size.dense_parameters + size.expert_parameters)  # in 16 bits
+    model_bytes = trained.dtype.itemsize * (size.dense_parameters + size.expert_parameters)
     check_resources(manifest, folder, model_bytes, min(model_bytes, SHARD_BYTES))
 
     base = manifest.hub

@@ -8,13 +8,13 @@ a run that uses the built-in training script rather than a custom loop.
 from __future__ import annotations
 
 import json
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import safetensors.torch
+import torch
 from torch import Tensor
 
 from decentra.config import ADAPTER, Manifest, RunKind
@@ -31,6 +31,7 @@ from decentra.models.checkpoints import ChangeTensor, tensor_shapes, write_model
 from decentra.models.hf.adapter_loading import check_tensors_fit
 from decentra.models.hf.card import ModelCard, TrainingRecord, write_card
 from decentra.models.hf.checkpoint_format import read_format
+from decentra.models.hf.dtypes import DEFAULT_DTYPE, to_saved_dtype, with_dtype
 from decentra.models.hf.export import write_listed_tensors, write_small_files
 from decentra.models.hf.pretrained import (
     build_meta_model,
@@ -39,7 +40,7 @@ from decentra.models.hf.pretrained import (
     load_adapter_config,
     load_model_config,
 )
-from decentra.models.hf.quantization import check_can_finetune, saved_quantization
+from decentra.models.hf.quantization import check_can_finetune
 from decentra.models.lora_factors import read_factors
 from decentra.models.merging import merge_adapter, merged_config
 from decentra.runs.creating.initial_weights import adapter_weights
@@ -62,6 +63,7 @@ class TrainedModel:
         state: The trained tensors, fp32, by name.
         frozen: The file with the model's frozen tensors, if the run has one.
         training: The round count and per-peer metrics, for the model card.
+        dtype: The dtype in which a recipe run's full or merged model is saved.
     """
 
     manifest: Manifest
@@ -69,6 +71,7 @@ class TrainedModel:
     state: Mapping[str, Tensor]
     frozen: Path | None = None
     training: TrainingRecord = field(default_factory=TrainingRecord)
+    dtype: torch.dtype = DEFAULT_DTYPE
 
     def card(self) -> ModelCard:
         """Returns the contents of the model card. Raises the same errors as `checked_config`."""
@@ -124,7 +127,7 @@ class TrainedModel:
 
 
 def write_result(folder: Path, trained: TrainedModel, base: str | None) -> str | None:
-    """Writes an adapter in PEFT format, or a model in the format of the run's initial checkpoint.
+    """Writes an adapter in PEFT format, or a model in the layout of the run's initial checkpoint.
 
     Args:
         folder: An empty folder.
@@ -138,14 +141,16 @@ def write_result(folder: Path, trained: TrainedModel, base: str | None) -> str |
     Raises:
         IntegrityError: The trained tensors do not match the model's configuration.
     """
-    if EXPORTED_TENSORS_FILE in trained.files:  # the tensor names come from a user's module or PEFT
+    files = dict(trained.files)
+    if EXPORTED_TENSORS_FILE in files:  # the tensor names come from a user's module or PEFT
         write_listed_tensors(folder, trained.files, trained.state, trained.frozen)
     elif trained.manifest.is_adapter:
         config = trained.checked_config()
         write_adapter(folder, config, _checked_adapter(trained, config), trained.state)
     else:
         _write_checkpoint(folder, trained)
-    base_name = write_small_files(folder, trained.files, base)
+        files[CONFIG_FILE] = with_dtype(files[CONFIG_FILE], trained.dtype)
+    base_name = write_small_files(folder, files, base)
     write_card(folder, trained.card())
     return base_name
 
@@ -166,22 +171,10 @@ def write_merged(folder: Path, trained: TrainedModel, base: str) -> None:
     changes = _changes_of_adapter(trained, config, folder.with_name("adapter"))
     source = download_weights(base, max_weights_bytes(trained.manifest))
     files = {name: data for name, data in trained.files.items() if name != ADAPTER}
-    merge_adapter(changes, source, folder)
-    files[CONFIG_FILE] = merged_config(source)
+    merge_adapter(changes, source, folder, trained.dtype)
+    files[CONFIG_FILE] = with_dtype(merged_config(source), trained.dtype)
     write_small_files(folder, files, None)
     write_card(folder, trained.card())
-    if saved_quantization(config) is not None:
-        _warn_of_format(folder)
-
-
-def _warn_of_format(folder: Path) -> None:
-    with TensorFiles(folder) as merged:
-        dtype = str(merged.main_dtype()).removeprefix("torch.")
-    warnings.warn(
-        f"the base model is quantized, but the merged model is saved in {dtype}: quantizing it "
-        "again would lose much of what the adapter has learned",
-        stacklevel=1,
-    )
 
 
 def _changes_of_adapter(
@@ -230,8 +223,7 @@ def _write_checkpoint(folder: Path, trained: TrainedModel) -> None:
                 f"the run is missing tensor {name} of shape {shapes[name]}; contact the run's "
                 "organiser"
             )
-        tensor = tensors[run_name]
-        return tensor.to(base_format.dtype) if run_name in trained.state else tensor
+        return to_saved_dtype(tensors[run_name], trained.dtype)
 
     write_model(folder, config, read, named_like=base_format.names)
     base_format.warn_of_missing(folder)

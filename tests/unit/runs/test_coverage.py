@@ -27,9 +27,10 @@ from decentra.protocol.messages import (
     Heartbeat,
     ResumePoint,
 )
+from decentra.protocol.names import pseudonym
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import bound_notices, report_coverage, without_experts
-from decentra.runs.exporting.training_record import sync_record
+from decentra.runs.exporting.training_record import sync_record, with_public_names
 from decentra.runs.result import report_result
 from decentra.runtime.logs import RepeatFilter
 from decentra.storage.evaluations import read_evaluations
@@ -298,3 +299,18 @@ def test_no_advice_discards_the_rounds_before_a_resume(num_before: int, advice: 
     run.write(log.Ended("finished"))
     (warning,) = run.status()["coverage_warnings"]
     assert warning.endswith(advice)
+
+
+def test_the_card_of_an_earlier_format_has_only_invited_names() -> None:
+    run = SlicedRun(anna=8, mkeller=8)
+    run.write(replace(run.state.participants["anna"], invite="invite"))
+    run.close(anna=1, mkeller=0.5)
+    record = sync_record(report_result(run.state, 1), "")
+    assert with_public_names(record, run.state) == record
+
+    run.state.manifest = RULES.model_copy(update={"format": 13})
+    public = with_public_names(record, run.state)
+    name = pseudonym(PeerId("mkeller"))
+    assert [row[0] for row in public.table] == ["peer", "anna", name]
+    assert name in public.warning
+    assert "mkeller" not in repr(public)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import peft
 import pytest
 import safetensors.torch
 import torch
@@ -19,11 +21,17 @@ from torch import Tensor
 from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
 from decentra.models.hf.card import ModelCard, TrainingRecord, read_licence, write_card
-from decentra.models.hf.export import with_older_rope_keys
+from decentra.models.hf.export import copy_model, with_older_rope_keys
 from decentra.models.hf.pretrained import count_parameters, load_model
 from decentra.models.hf.quantization import keep_differentiable
 from decentra.models.merging import merge_adapter
 from decentra.models.sharing.shared import shared_tensors
+from decentra.modular.convert import slice_model
+from decentra.modular.merge import merge as merge_models
+from decentra.modular.merge_methods import MergeConfig
+from decentra.runs.exporting.export import path_of_base
+from decentra.runs.exporting.trained_model import write_merged, write_result
+from decentra.runs.loading import load_for_inference
 from decentra.runs.run_dir import RunDir
 from tests.support.mixtures import save_mixture
 from tests.support.pretrained import multimodal, pretrained
@@ -140,13 +148,14 @@ def run_config(run: RunDir) -> bytes:
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", BASES)
-def test_all_weights_are_exported_in_the_format_of_the_base(kind: str, tmp_path: Path) -> None:
+def test_all_weights_are_exported_in_the_layout_of_the_base(kind: str, tmp_path: Path) -> None:
     base = BASES[kind](tmp_path / "base")
     in_16_bits = {name: tensor.bfloat16() for name, tensor in tensors_of(base).items()}
     save_tensors(base / WEIGHTS_FILE, in_16_bits)
     run = finetuning_run(tmp_path, base, is_full=True)
     exported = export(run, initial_state(run))
-    torch.testing.assert_close(tensors_of(exported), in_16_bits, atol=0, rtol=0)
+    in_32_bits = {name: tensor.float() for name, tensor in in_16_bits.items()}
+    torch.testing.assert_close(tensors_of(exported), in_32_bits, atol=0, rtol=0)
     assert type(run_card(exported)) is type(load_model(base))
 
 
@@ -164,13 +173,96 @@ def test_rope_parameters_are_also_where_ollama_looks(is_full: bool, tmp_path: Pa
     assert run_card(folder).config.rope_parameters == rope
 
 
-def test_merging_keeps_each_dtype_and_the_unused_tensors(tmp_path: Path) -> None:
+def in_bf16(base: Path) -> Path:
+    save_tensors(
+        base / WEIGHTS_FILE, {name: each.bfloat16() for name, each in tensors_of(base).items()}
+    )
+    change_config(base, dtype="bfloat16")
+    return base
+
+
+def assert_keeps_the_change(folder: Path, base: Path, expected: Tensor) -> None:
+    """Loads the model as users do, in the dtype that its config.json declares."""
+    change = expected - logits(load_model(base))
+    error = expected - logits(transformers.AutoModelForCausalLM.from_pretrained(folder))
+    assert error.norm() < 0.01 * change.norm()
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("save", [pretrained, save_mixture])
+def test_no_merge_rounds_a_small_adapter_away(save: Callable[[Path], Path], tmp_path: Path) -> None:
+    base = in_bf16(save(tmp_path / "base"))
+    run = finetuning_run(tmp_path, base)
+    state = random_state(run, scale=1e-4)
+    expected = logits(model_of_peer(run, state))
+    assert_keeps_the_change(merge(run, state, base), base, expected)
+
+    adapter = export(run, state, base)
+    merge_models([adapter], tmp_path / "whole", MergeConfig(), is_whole=True)
+    assert_keeps_the_change(tmp_path / "whole", base, expected)
+    slice_model(adapter, tmp_path / "sliced", read_json(base / CONFIG_FILE)["num_hidden_layers"])
+    assert_keeps_the_change(tmp_path / "sliced", base, expected)
+
+    merge_models([adapter], tmp_path / "half", MergeConfig(), is_whole=True, dtype="bfloat16")
+    assert format_of(tmp_path / "half") == format_of(base)
+    assert read_json(tmp_path / "half" / CONFIG_FILE)["dtype"] == "bfloat16"
+
+
+def test_full_fine_tuning_keeps_small_changes(tmp_path: Path) -> None:
+    base = in_bf16(pretrained(tmp_path / "base"))
+    run = finetuning_run(tmp_path, base, is_full=True)
+    state = random_state(run, scale=2e-5)
+    assert_keeps_the_change(export(run, state), base, logits(model_of_peer(run, state)))
+
+
+def test_an_adapter_finds_its_base_in_a_moved_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    base = pretrained(tmp_path / "base")
+    run = finetuning_run(tmp_path, base)
+    state = random_state(run)
+    expected = logits(model_of_peer(run, state))
+    folder = tmp_path / "models/tuned"
+    copy_model(base, folder / "base")
+    write_result(folder, with_state(run, state), path_of_base(folder))
+    assert str(tmp_path) not in (folder / "adapter_config.json").read_text()
+    models = [peft.AutoPeftModelForCausalLM.from_pretrained(folder)]
+
+    moved = folder.rename(tmp_path / "moved")
+    for model in (*models, load_for_inference(moved), run_card(moved)):
+        torch.testing.assert_close(logits(model), expected, atol=1e-4, rtol=1e-3)
+
+
+@pytest.mark.parametrize("directory", [".", "elsewhere"])
+def test_the_path_of_the_base_has_no_login_name(
+    directory: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / directory).mkdir(exist_ok=True)
+    monkeypatch.chdir(tmp_path / directory)
+    monkeypatch.setenv("HOME", str(tmp_path / "mkeller"))
+    assert path_of_base(tmp_path / "mkeller/tuned") == "./tuned/base"
+
+
+def test_the_card_has_no_links_from_the_run(tmp_path: Path) -> None:
+    training = TrainingRecord(stages=["Stage 1: on http://nas.home:8000/s3cret/. Trained: 5."])
+    write_card(tmp_path, ModelCard(description="See https://nas.home/s3cret", training=training))
+    text = (tmp_path / README_FILE).read_text()
+    assert "nas.home" not in text
+    assert "on (link omitted). Trained" in text
+
+
+def test_merging_in_16_bits_keeps_fp32_vectors_and_the_unused_tensors(tmp_path: Path) -> None:
     base = pretrained(tmp_path / "base")  # its config.json says float32
     tensors = {name: tensor.bfloat16() for name, tensor in tensors_of(base).items()}
-    kept = {"model.norm.weight": torch.rand(64), "mtp.fc.weight": torch.rand(4, 4)}
+    kept = {"model.norm.weight": torch.rand(64), "mtp.fc.weight": torch.rand(4, 4).bfloat16()}
     save_tensors(base / WEIGHTS_FILE, tensors | kept)
     run = finetuning_run(tmp_path, base)
-    merged = merge(run, random_state(run), base)
+    merged = tmp_path / "merged"
+    merged.mkdir()
+    write_merged(
+        merged, replace(with_state(run, random_state(run)), dtype=torch.bfloat16), str(base)
+    )
     assert format_of(merged) == format_of(base)
     for name, tensor in kept.items():
         assert tensors_of(merged)[name].equal(tensor)
@@ -202,8 +294,7 @@ def test_a_quantised_base_is_dequantised(
     quantize(plain, base)
     run = finetuning_run(tmp_path, base)
     state = random_state(run)
-    with pytest.warns(UserWarning, match="the merged model is saved in float32"):
-        merged = merge(run, state, base)
+    merged = merge(run, state, base)
     assert format_of(merged) == format_of(plain)
     assert "quantization_config" not in read_json(merged / CONFIG_FILE)
     adapted = run_card(export(run, state, base))

@@ -80,8 +80,7 @@ def test_a_quantised_mixture_is_shared_out_and_merged(
     state = random_state(run)
     assert not trained.load_state_dict(state, strict=False).unexpected_keys
 
-    with pytest.warns(UserWarning, match="the merged model is saved in b?float"):
-        merged = merge(run, state, base)
+    merged = merge(run, state, base)
     assert "quantization_config" not in json.loads((merged / "config.json").read_text())
     model, report = AutoModelForCausalLM.from_pretrained(
         merged, dtype=torch.float32, output_loading_info=True
