@@ -15,7 +15,7 @@ from enum import StrEnum
 from functools import lru_cache
 
 from decentra.errors import ConfigError
-from decentra.ids import MAX_NAME_BYTES, MAX_NAME_CHARS, PeerId, is_peer_id, short
+from decentra.ids import MAX_NAME_BYTES, MAX_NAME_CHARS, PeerId, digest_of, is_peer_id, short
 
 HOST_NAME = "host"
 MAX_LISTED_PEERS = 8
@@ -78,6 +78,11 @@ def clean(name: str, suffix: str = "") -> str:
 
 def _is_safe(char: str) -> bool:
     return char.isprintable() and char not in _NOT_IN_FILE_NAMES
+
+
+def pseudonym(peer: PeerId) -> str:
+    """Returns the name of a peer that was not given one. It reveals nothing about its machine."""
+    return f"peer-{digest_of(peer.encode())[:6]}"
 
 
 def candidates(wanted: str, peer: PeerId) -> Iterator[str]:

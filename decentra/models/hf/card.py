@@ -1,7 +1,7 @@
 """Writes Hugging Face model cards (README.md) and reads licence information from them.
 
 Names and descriptions from a run are untrusted, so they are escaped to prevent injection of markup,
-metadata or code.
+metadata or code. A card may be published, so it contains no URL or invite from the run.
 """
 
 from __future__ import annotations
@@ -18,15 +18,23 @@ import yaml
 from huggingface_hub import RepoCard
 
 from decentra.config.manifest import MAX_LICENCE_CHARS
-from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
-from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG
+from decentra.errors import without_invites
+from decentra.hub.files import BASE_FOLDER, CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
+from decentra.hub.sanitiser import ADAPTER_CONFIG, BASE_CONFIG, TOKENIZER_CONFIG
 from decentra.hub.sentence_files import MODEL_SETTINGS_FILE
 
 UNKNOWN_LICENCE = "unknown"  # the Hub's identifier for an unknown licence
 MAX_FRONT_MATTER_CHARS = 1 << 16
 
+_ANY_FOLDER = "`FOLDER` is the path of this folder, or its name on the Hugging Face Hub."
+_LOCAL_FOLDER = (
+    "`FOLDER` is the path of this folder. The base model is in its subfolder `base`, which "
+    "`adapter_config.json` names by a relative path. Loaders that read that path work in the "
+    "directory in which the model was pulled; elsewhere, update `base_model_name_or_path`."
+)
 _LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
 _HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}", re.ASCII)
+_URL = re.compile(r"\b\w{1,16}://\S*[^\s.,;)]")
 _FIGURE = re.compile(r"[-+]?[0-9.,]*%?")
 # Matches Markdown and HTML syntax, and characters that could trigger automatic linking.
 _MARKUP = re.compile(r"[\\`*_{}\[\]<>#|~&!$@:]|^[-+=]|(?<=www)\.", re.IGNORECASE)
@@ -84,6 +92,8 @@ def write_card(folder: Path, card: ModelCard) -> None:
         adapter = read_json(folder / ADAPTER_CONFIG)
         library = "peft"
         code = _peft_example(adapter)
+        if (folder / BASE_CONFIG).is_file():
+            code = _local_base_example(adapter, _configured_class(folder / BASE_FOLDER))
         if adapter.get("revision"):  # only base models on the Hub have a revision
             base_model = adapter["base_model_name_or_path"]
     else:
@@ -95,10 +105,10 @@ def write_card(folder: Path, card: ModelCard) -> None:
     sections = [
         front_matter(library, card.licence.split(", "), base_model),
         f"# {escape(card.name)}",
-        escape(card.description),
+        escape(_without_links(card.description)),
         *_training_sections(card.training),
         "## Use",
-        "`FOLDER` is the path of this folder, or its name on the Hugging Face Hub.",
+        _LOCAL_FOLDER if (folder / BASE_CONFIG).is_file() else _ANY_FOLDER,
         f"```python\n{code}\n```",
     ]
     text = "\n\n".join(section for section in sections if section)
@@ -195,12 +205,18 @@ def _training_sections(training: TrainingRecord) -> list[str]:
     if training.warning:
         summary += f" **{escape(training.warning)}**"
     if training.stages:
-        summary += "\n\n" + "\n".join(f"- {escape(stage)}" for stage in training.stages)
+        stages = map(_without_links, training.stages)
+        summary += "\n\n" + "\n".join(f"- {escape(stage)}" for stage in stages)
     if len(training.table) < 2:
         return ["## Training", summary]
     header, *rows = [f"| {' | '.join(map(_escape_cell, cells))} |" for cells in training.table]
     rule = "|---" * len(training.table[0]) + "|"
     return ["## Training", summary, "\n".join([header, rule, *rows]), escape(training.remark)]
+
+
+def _without_links(text: str) -> str:
+    """Removes URLs and invites, which were meant for the run's peers and may grant access."""
+    return _URL.sub("(link omitted)", without_invites(text))
 
 
 def _escape_cell(text: str) -> str:
@@ -239,3 +255,16 @@ def _peft_example(config: Mapping[str, Any]) -> str:
     if names_base and config.get("auto_mapping"):
         return example("AutoPeftModel", "FOLDER")
     return example("PeftModel", "BASE_MODEL, FOLDER")
+
+
+def _local_base_example(config: Mapping[str, Any], saved_class: str) -> str:
+    """Returns code that loads an adapter onto the base model in its folder, from any directory."""
+    import transformers
+
+    name = "AutoModelForCausalLM" if config.get("task_type") == "CAUSAL_LM" else saved_class
+    imports = f"from transformers import {name}\n" if hasattr(transformers, name) else ""
+    return (
+        f"from peft import PeftModel\n{imports}\n"
+        f'base = {name}.from_pretrained(f"{{FOLDER}}/{BASE_FOLDER}")\n'
+        "model = PeftModel.from_pretrained(base, FOLDER)"
+    )

@@ -7,12 +7,15 @@ and dataset. This module performs no I/O.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 
 from decentra.config import RunKind
 from decentra.models.hf.card import TrainingRecord
 from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.messages import Role
+from decentra.protocol.names import pseudonym
 from decentra.protocol.run_state import RunState
 from decentra.protocol.stages import usage_of
 from decentra.runs.coverage import MIN_COVERAGE
@@ -20,6 +23,7 @@ from decentra.runs.result import ResultReport, legend_of, result_table
 from decentra.runtime.units import format_figure
 
 ASYNC_TITLES = ("peer", "held-out loss before", "after", "measured at round")
+FIRST_FORMAT_WITH_PSEUDONYMS = 14
 LOSSES = "Each peer measured the losses on its own held-out data."
 
 
@@ -81,6 +85,29 @@ def with_credit(record: TrainingRecord, state: RunState) -> TrainingRecord:
     if state.branch:
         remark += ", including rounds that were rolled back"
     return replace(record, table=table, remark=f"{record.remark.rstrip()} {remark}.")
+
+
+def with_public_names(record: TrainingRecord, state: RunState) -> TrainingRecord:
+    """Replaces the names that may be login or host names with pseudonyms.
+
+    In runs of earlier formats, a peer without a name used one of those. The log does not say which
+    peers did, so only names that the organiser put on the roster with an invite are kept.
+    """
+    invited = {each.name for each in state.participants.values() if each.invite}
+    trainers = [each for each in state.members.values() if each.role is Role.TRAINER]
+    public = {each.name: pseudonym(each.peer) for each in trainers if each.name not in invited}
+    if state.manifest.format >= FIRST_FORMAT_WITH_PSEUDONYMS or not public:
+        return record
+    any_name = "|".join(map(re.escape, sorted(public, key=len, reverse=True)))
+
+    def rename(text: str) -> str:
+        return re.sub(rf"(?<![\w-])(?:{any_name})(?![\w-])", lambda name: public[name[0]], text)
+
+    titles, *rows = record.table
+    table = [titles, *((public.get(name, name), *figures) for name, *figures in rows)]
+    return replace(
+        record, table=table, remark=rename(record.remark), warning=rename(record.warning)
+    )
 
 
 def stages_until(state: RunState, num_rounds: int) -> list[str]:
