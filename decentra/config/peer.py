@@ -86,7 +86,7 @@ class PeerConfig(_LinkConfig):
     name: str | None = Field(
         None,
         description="name of the peer, also used for its state directory; default: the name in "
-        "the invite, or your user name",
+        "the invite, or a pseudonym",
     )
     role: Literal["trainer", "storage"] = "trainer"  # Set by the CLI command, not by the user.
     device: str = Field(

@@ -36,17 +36,24 @@ from decentra.peer.work import keep_work
 from decentra.protocol import timing
 from decentra.protocol.addresses import is_hidden
 from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import load_or_create_key
 from decentra.protocol.bounds import valid_addresses
 from decentra.protocol.messages import Hello, Role, Route
+from decentra.protocol.names import pseudonym
 from decentra.runs.access import (
     RunAccess,
-    default_peer_name,
     gossip_network,
     open_access,
 )
 from decentra.runs.coverage import report_coverage
 from decentra.runs.identity import name_on
-from decentra.runs.peer_state import BLOBS_DIR, FILES_DIR, claim_state_dir, save_share_size
+from decentra.runs.peer_state import (
+    BLOBS_DIR,
+    FILES_DIR,
+    KEY_FILE,
+    claim_state_dir,
+    save_share_size,
+)
 from decentra.runs.reading.admissions import register_state_dir
 from decentra.runs.reading.fetch import cache_frozen_tensors
 from decentra.runs.result import report_chosen_result
@@ -100,14 +107,15 @@ async def run_peer(
             trainer = await TrainerProxy.connect(inherited, stop.set)
             stack.push_async_callback(trainer.close)
         root = claim_state_dir(invite.run_id, config)
-        config = config.model_copy(update={"name": config.name or default_peer_name()})
-        events = LogEvents(run=invite.run_id[:8], peer=config.name)
         began_s = time.monotonic()
         wait_s = PREDECESSOR_EXIT_S if job.is_rank() else 0.0
         stack.enter_context(locked_dir(root, FOLDER_IN_USE, wait_s))
         state_dir.bind_to_run(root, invite, is_chosen_by_user=config.dir is not None)
         if config.dir is not None:
             register_state_dir(invite.run_id, root)
+        name = config.name or pseudonym(load_or_create_key(root / KEY_FILE).peer_id)
+        config = config.model_copy(update={"name": name})
+        events = LogEvents(run=invite.run_id[:8], peer=name)
 
         joining = open_access(stack, invite, config, root, events, retry_for_s)
         access = await run_while(lambda: trainer is None or not stop.event.is_set(), joining)

@@ -11,11 +11,9 @@ peer can start while the host is offline.
 from __future__ import annotations
 
 import asyncio
-import getpass
 import json
 import math
 import os
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -39,13 +37,14 @@ from decentra.errors import (
 )
 from decentra.gossip.download import Downloader
 from decentra.gossip.service_pipe import ServicePipes
-from decentra.ids import MAX_NAME_CHARS, PeerId, RunId, digest_of
+from decentra.ids import PeerId, RunId, digest_of
 from decentra.protocol import timing
 from decentra.protocol.addresses import is_hidden
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair, load_key, load_or_create_key
 from decentra.protocol.messages import Role
+from decentra.protocol.names import pseudonym
 from decentra.protocol.requests import GetBlob
 from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, LAYOUT_FILE, MANIFEST_FILE
 from decentra.runtime.system import EventSink, backoff
@@ -59,21 +58,8 @@ KNOWN_PEERS_FILE = "known-peers.json"  # in a peer's state directory
 
 MAX_LAYOUT_BYTES = 64 << 20
 HOST = PeerId("the host")  # stands in for the host's peer id in a list of download sources
-GENERIC_USER_NAMES = frozenset(
-    {"root", "user", "admin", "ubuntu", "debian", "ec2-user", "pi", "jovyan", "runner", "docker"}
-)
 
 T = TypeVar("T")
-
-
-def default_peer_name() -> str:
-    """Returns the user name, or the hostname if the user name is generic, such as "root"."""
-    with suppress(OSError, KeyError, ImportError):  # a container's user may have no name
-        user = getpass.getuser()
-        if user not in GENERIC_USER_NAMES:
-            return PeerConfig(name=user[:MAX_NAME_CHARS]).peer_name
-    machine = socket.gethostname().partition(".")[0]
-    return PeerConfig(name=machine[:MAX_NAME_CHARS] or None).peer_name
 
 
 async def retry(
@@ -165,7 +151,7 @@ async def check_admission(
         credentials=credentials,
         pipes=ServicePipes(),
     )
-    ask = partial(client.check_join, Role(config.role), config.name or default_peer_name())
+    ask = partial(client.check_join, Role(config.role), config.name or pseudonym(key.peer_id))
     try:
         if credentials:
             await asyncio.wait_for(ask(), timing.RECONNECT_S)
