@@ -19,7 +19,7 @@ from decentra.averaging.rollbacks import RollbackOrder, Rollbacks
 from decentra.config.stages import MAX_ENCODED_BYTES, MIN_COOLDOWN_ROUNDS, decode_stage
 from decentra.errors import ConfigError, Refused, without_invites
 from decentra.ids import PeerId, is_peer_id
-from decentra.protocol import log, roster, serialization
+from decentra.protocol import lineage, log, roster, serialization
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.auth.signed_log import is_signed_stage
@@ -136,6 +136,8 @@ class OrderHandler:
             answer += f". An earlier rollback multiplies its learning rate by {state.lr_factor:g}"
         if was_over:
             answer += ". Peers can rejoin with the same invite"
+        if lineage.restored_in(state.branch_points, number) != number:
+            return answer  # the round's checkpoint may be from before the rollback
         return f"{answer}. 'decentra pull --round {number}' gets the weights from before it"
 
     async def _expect(self, argument: str) -> str:

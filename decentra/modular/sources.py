@@ -211,8 +211,7 @@ def common_base(adapters: Sequence[Source], base: str | None, *, is_chosen: bool
         config = load_adapter_config(adapter.folder)
         named = str(config.base_model_name_or_path)
         if named == hub_name and config.revision not in (None, "main", commit):
-            message = f"{adapter.name} was trained on revision {config.revision} of {pinned}"
-            warnings.warn(f"{message}; this matters only if the weights differ", stacklevel=1)
+            named += f"@{config.revision}"
         # Older Hub models can also be referenced without the owner prefix.
         if named in (hub_name, hub_name.partition("/")[2]) or _is_same_folder(named, pinned):
             continue

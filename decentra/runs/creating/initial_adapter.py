@@ -95,7 +95,8 @@ class InitialAdapter:
         loader = "AutoPeftModelForCausalLM" if self.saved_config.task_type else "AutoPeftModel"
         script = (
             "import sys, peft, transformers; adapter, tokenizer, out = sys.argv[1:]; "
-            f"peft.{loader}.from_pretrained(adapter).merge_and_unload().save_pretrained(out); "
+            f'peft.{loader}.from_pretrained(adapter, dtype="float32")'
+            ".merge_and_unload().save_pretrained(out); "
             "transformers.AutoTokenizer.from_pretrained(tokenizer).save_pretrained(out)"
         )
         tokenizer = self.folder if self._has_tokenizer else self.base_folder

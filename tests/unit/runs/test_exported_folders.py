@@ -18,6 +18,7 @@ import transformers
 import yaml
 from torch import Tensor
 
+from decentra.devices.inference_plan import InferencePlan
 from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
 from decentra.models.hf.card import ModelCard, TrainingRecord, read_licence, write_card
@@ -29,6 +30,7 @@ from decentra.models.sharing.shared import shared_tensors
 from decentra.modular.convert import slice_model
 from decentra.modular.merge import merge as merge_models
 from decentra.modular.merge_methods import MergeConfig
+from decentra.runs import loading
 from decentra.runs.exporting.export import path_of_base
 from decentra.runs.exporting.trained_model import write_merged, write_result
 from decentra.runs.loading import load_for_inference
@@ -394,3 +396,17 @@ def test_a_hostile_card_has_no_licence(metadata: str, tmp_path: Path) -> None:
     (tmp_path / README_FILE).write_text(f"---\nlicense: mit\n{metadata}\n---\n")
     with pytest.warns(match="licence is unknown"):
         assert read_licence(tmp_path) is None
+
+
+def test_an_adapter_for_experts_is_not_merged_into_16_bits_for_inference(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    base = in_bf16(save_mixture(tmp_path / "base"))
+    run = finetuning_run(tmp_path, base)
+    state = random_state(run, scale=1e-4)
+    expected = logits(model_of_peer(run, state))
+    change = expected - logits(load_model(base))
+    monkeypatch.setattr(loading, "plan_inference", lambda *_: InferencePlan("cpu", "bf16", 16))
+    model = load_for_inference(export(run, state, base))
+    assert model.dtype == torch.bfloat16
+    assert (expected - logits(model)).norm() < 0.1 * change.norm()
