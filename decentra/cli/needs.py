@@ -185,6 +185,9 @@ def describe_budget(manifest: Manifest) -> str:
     if stop.epochs is not None:
         epochs = pluralise(stop.epochs, "epoch")
         text = f"{epochs} over each peer's rows, in {pluralise(stop.num_slices, 'round')}"
+        if manifest.repeats_rows:
+            num_rows = manifest.min_epoch_rows
+            text += f"; a peer with fewer than {num_rows} rows repeats them to fill each epoch"
     if (stop.peers or 1) > 1:
         text += f"; the run waits for {stop.peers} peers before it starts (init --peers)"
     elif manifest.is_sync and stop.peers is None:

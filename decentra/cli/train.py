@@ -64,7 +64,11 @@ def train(
     encoder: EncoderOpt = None,
     epochs: Annotated[
         int | None,
-        typer.Option(min=1, help="number of epochs; default: 3"),
+        typer.Option(
+            min=1,
+            help="exact number of passes over the data. Default: 3 epochs, in which a very small "
+            "dataset is repeated",
+        ),
     ] = None,
     memorise: Annotated[
         bool,
@@ -83,7 +87,7 @@ def train(
     sft: SftOpt = None,
     settings: Annotated[
         list[str] | None,
-        typer.Option("--set", help="set seed, licence, description or inner.KEY, such as seed=1"),
+        typer.Option("--set", help="set seed, licence, description, allow_chats or inner.KEY"),
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:

@@ -111,6 +111,11 @@ class Manifest(FrozenConfig):
         description="train the model to memorise the data: no rows are held out, and the final "
         "model is taken from the last round. See --memorise",
     )
+    allow_chats: bool = Field(
+        True,
+        description="whether peers may train on chats; default: true, unless the run cannot teach "
+        "the model to end an answer, because its end-of-turn token is untrained",
+    )
     model: ModelSpec = ModelSpec()
     dataset: DatasetSpec | None = Field(None, description="public dataset that the peers train on")
     rounds: RoundSpec = RoundSpec()
@@ -338,8 +343,30 @@ class Manifest(FrozenConfig):
 
     @property
     def max_length(self) -> int:
-        """The maximum sequence length in tokens, unless a peer overrides it."""
+        """The maximum sequence length in tokens, unless a peer overrides it.
+
+        If the length follows the data, this is the length of a window of plain text. Forecasts
+        assume it, although a chat may be longer.
+        """
         return int(self.sft_arguments["max_length"] or IMPLIED.sft["max_length"])
+
+    def follows_data_length(self, overrides: Mapping[str, Any]) -> bool:
+        """Returns whether a peer with these `trl.SFTConfig` arguments keeps its rows whole.
+
+        Before format 14, a `max_length` of None also kept plain text from being split into windows.
+        """
+        return self.format >= 14 and {**self.sft_arguments, **overrides}["max_length"] is None
+
+    @property
+    def repeats_rows(self) -> bool:
+        """Whether the recipe repeats rows to fill an epoch, instead of making exactly one pass."""
+        return self.kind is RunKind.RECIPE and self.inner.min_epoch_steps > 1
+
+    @property
+    def min_epoch_rows(self) -> int:
+        """The number of rows to which a peer with the run's batch size fills each epoch."""
+        step_rows = self.batch_size * int(self.sft_arguments["gradient_accumulation_steps"])
+        return self.inner.min_epoch_steps * step_rows if self.repeats_rows else 1
 
     @property
     def step_tokens(self) -> int:

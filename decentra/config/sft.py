@@ -16,6 +16,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 # square underflows in fp32.
 MIN_ADAM_EPSILON = 1e-20
 MAX_BATCH_SIZE = 65536
+MAX_SEQUENCE_TOKENS = 1 << 20
 
 
 def _between(number_type: Any, minimum: float, maximum: float) -> Any:
@@ -36,7 +37,7 @@ SHARED_SFT_ARGUMENTS: dict[str, Any] = {
     "adam_epsilon": _between(float, MIN_ADAM_EPSILON, 1),
     "per_device_train_batch_size": _between(int, 1, MAX_BATCH_SIZE),
     "gradient_accumulation_steps": _between(int, 1, 1024),
-    "max_length": _between(int, 1, 1 << 20) | None,
+    "max_length": _between(int, 1, MAX_SEQUENCE_TOKENS) | None,
     "packing": bool,
     "packing_strategy": _Name,
     "completion_only_loss": bool | None,

@@ -82,6 +82,11 @@ class DataRow:
     ends_document: bool = True
 
     @property
+    def is_chat(self) -> bool:
+        """Whether the row consists of messages, which the chat template renders."""
+        return "messages" in self.values or isinstance(self.values.get("prompt"), list)
+
+    @property
     def questions(self) -> list[str]:
         """The contents of all user messages, or a list with only the prompt if it is a string."""
         prompt = self.values.get("messages") or self.values.get("prompt", "")

@@ -10,7 +10,7 @@ rounds. Those rounds cannot be selected as the result. This module performs no I
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
 from decentra.config import Manifest, RunKind
@@ -43,7 +43,7 @@ class ResultReport(TypedDict):
     round: int
     last_round: int
     is_result: bool  # whether the run has ended and chosen this round as its result
-    choice: str  # a sentence that states which round was chosen, and why
+    choice: str  # states which round was chosen and why, and which peers repeat their rows
     peers: list[PeerResult]
     warning: str  # lists the peers whose loss did not improve, and suggests what to try
 
@@ -71,17 +71,20 @@ def report_result(
         round=number,
         last_round=len(state.closed_rounds),
         is_result=state.result is not None and state.result.round == number,
-        choice=_describe_choice(state, number),
+        choice=_describe_choice(state, number) + _describe_passes(_count_passes(state, number)),
         peers=peers,
         warning=_describe_no_gain(peers, state.manifest.kind) if number and state.is_over else "",
     )
 
 
-def report_alone(manifest: Manifest, name: str, scores: Sequence[log.Score]) -> ResultReport:
+def report_alone(
+    manifest: Manifest, name: str, scores: Sequence[log.Score], repeats: float = 1.0
+) -> ResultReport:
     """Returns the report for the best epoch of standalone training, with one epoch per round.
 
     This picks the epoch with the lowest held-out loss. A run with several peers is more
     conservative: it picks an earlier round only if that round is clearly better than the last.
+    `repeats` is the number of passes over the rows in each epoch.
     """
     by_epoch = {score.round: score for score in scores}
     last = max(by_epoch)
@@ -92,6 +95,8 @@ def report_alone(manifest: Manifest, name: str, scores: Sequence[log.Score]) -> 
     choice = f"The result is the last epoch, {last}."
     if best < last:
         choice = f"The result is epoch {best} of {last}: its held-out loss is the lowest."
+    if repeats > 1:
+        choice += _describe_passes({name: best * repeats})
     peers = [_compare(name, by_epoch[0], by_epoch[best], coverage=1.0)]
     return ResultReport(
         round=best,
@@ -171,6 +176,31 @@ def _describe_choice(state: RunState, number: int) -> str:
     if number != last_round:
         return f"{choice} 'decentra pull --round last' gets the last weights."
     return choice
+
+
+def _count_passes(state: RunState, number: int) -> dict[str, float]:
+    """Returns the passes until round `number` of each peer that repeats its rows in an epoch."""
+    manifest = state.manifest
+    num_epochs = manifest.stop.epochs or 0.0
+    epoch_rows = manifest.min_epoch_rows
+    passes = {}
+    for name, participant in sorted(state.participants.items()):
+        size = participant.data_size
+        if size is None or not 0 < size.num_rows < epoch_rows:
+            continue
+        # A script with its own trainer repeats nothing, and so declares fewer steps.
+        if number and size.num_steps >= num_epochs * manifest.inner.min_epoch_steps:
+            epochs_so_far = num_epochs * number / manifest.stop.num_slices
+            passes[name] = epochs_so_far * epoch_rows / size.num_rows
+    return passes
+
+
+def _describe_passes(passes: Mapping[str, float]) -> str:
+    if not passes:
+        return ""
+    counts = [f"{round(count, 1):g} for {name}" for name, count in passes.items()]
+    listed = format_some(counts, MAX_NAMED_PEERS)
+    return f" Each epoch repeats a small dataset, so the real number of passes is {listed}."
 
 
 def _has_gained_nothing(peer: PeerResult) -> bool:

@@ -38,6 +38,12 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
             )
 
 
+def wants_output_dir(arguments: Mapping[str, Any]) -> bool:
+    """Returns whether the arguments make the `Trainer` write logs or checkpoints."""
+    has_logs = arguments.get("report_to") not in (None, "none", ["none"], [])
+    return has_logs or arguments.get("save_strategy", "no") != "no"
+
+
 def _is_wrong_number(value: Any, default: Any) -> bool:
     """Returns whether `value` is invalid for an argument with a numeric default.
 

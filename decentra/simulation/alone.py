@@ -45,6 +45,7 @@ from decentra.runs.exporting.trained_model import TrainedModel, write_result
 from decentra.runs.exporting.weight_average import to_state_dict
 from decentra.runs.result import ResultReport, legend_of, report_alone, result_table
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
+from decentra.runs.sft_arguments import wants_output_dir
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.runtime.system import create_private_dir
@@ -105,11 +106,12 @@ def train_alone(
         source = _create_run_once(workspace, name, recipe)
         with open_run(source.root) as run, wrapping_libraries():
             manifest = run.manifest
-            resolved = {
-                "sft": peer.sft | {"seed": manifest.seed % NUM_TRAINER_SEEDS},
-                "num_experts": manifest.model.num_experts or None,
-            }
+            sft = peer.sft | {"seed": manifest.seed % NUM_TRAINER_SEEDS}
+            if wants_output_dir(sft):  # Logs name this machine, so they stay out of the model.
+                sft.setdefault("output_dir", f"{target.resolve()}-logs")
+            resolved = {"sft": sft, "num_experts": manifest.model.num_experts or None}
             trainer = make_trainer(run, peer.model_copy(update=resolved), swarm_options=None)
+            repeats = trainer.announce_repeats("the dataset", len(trainer.train_dataset))
             splits = {"train": trainer.train_dataset, "held_out": trainer.eval_dataset or ()}
             folder = source.root.with_name(digest_of_inputs(str(peer.sft), [splits]))
             if not _has_checkpoint(folder) and _has_checkpoint(workspace):
@@ -122,7 +124,7 @@ def train_alone(
             checkpoints = _Checkpoints(folder, model)
             _Epochs(trainer, name, checkpoints).train()
 
-            report = report_alone(manifest, name, checkpoints.scores)
+            report = report_alone(manifest, name, checkpoints.scores, repeats)
             state = to_state_dict(model.layout, checkpoints.weights_of(report["round"]))
             with atomic_folder(target) as draft:
                 _export(draft, run, state, report, _base_of(manifest, recipe.model))
@@ -169,12 +171,19 @@ def _has_checkpoint(folder: Path) -> bool:
 
 def _create_run_once(workspace: Path, name: str, recipe: AdapterRecipe) -> RunDir:
     folder = workspace / digest_of(repr(recipe).encode())[:16]
-    if unused := recipe.settings.keys() - {"seed", "inner", "licence", "description"}:
+    if unused := recipe.settings.keys() - {
+        "seed",
+        "inner",
+        "licence",
+        "description",
+        "allow_chats",
+    }:
         raise ConfigError(f"--set {min(unused)} has no effect in single-machine training")
     if not folder.exists():
         usual_epochs = defaults.MEMORISING_EPOCHS if recipe.memorises else defaults.EPOCHS
-        num_epochs = recipe.num_epochs or usual_epochs
-        budget = {"epochs": num_epochs, "rounds": num_epochs}
+        budget = {"rounds": recipe.num_epochs or usual_epochs}
+        if recipe.num_epochs is not None:
+            budget["epochs"] = recipe.num_epochs
         settings = {"mode": "sync", "memorise": recipe.memorises, "stop": budget}
         with atomic_folder(folder) as draft:
             create_run(

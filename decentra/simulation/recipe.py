@@ -38,12 +38,13 @@ from decentra.models.hf.types import Model
 from decentra.runs.cache import run_state_dir
 from decentra.runs.loading import mapping_out_of_memory
 from decentra.runs.run_dir import RunDir
+from decentra.runs.sft_arguments import wants_output_dir
 from decentra.runtime import activity
 from decentra.simulation import arms
 from decentra.simulation.questions import Questions
 from decentra.simulation.report import EVERYBODY, Metrics, SimulationReport
 from decentra.simulation.swarm import CommonModel, Learner
-from decentra.train.rows.order import key_of, shuffled_rows
+from decentra.train.rows.order import key_of
 from decentra.train.run import Run, open_local_run
 from decentra.train.schedule import Schedule
 from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
@@ -128,6 +129,8 @@ def simulate_recipe(
         key = digest_of_inputs(f"{options} {len(asked)}", [rows, held_out, test_rows])
         results = run_state_dir(run.manifest.run_id()) / "simulations" / key
         trainer = make_common_trainer(run, rows, options)
+        for name, own_rows in rows.items():
+            trainer.announce_repeats(name, len(own_rows))
         experiment = make_experiment(RunDir(run_dir), trainer, rows, test_rows, held_out)
         experiment = replace(experiment, answer=partial(asked.answer, trainer.model))
         assert trainer.plan is not None
@@ -182,7 +185,7 @@ def open_run(run_dir: Path) -> Iterator[Run]:
 def open_test_rows(run: Run, location: str | Path, options: CommonOptions) -> Iterator[EvalRows]:
     """Yields the test rows, encoded in the same way as the peers' training rows."""
     encoder = run.row_encoder(options.sft)
-    window_tokens = encoder.max_length or run.manifest.max_length
+    window_tokens = encoder.window_tokens or run.manifest.max_length
     with open_eval_rows([location], options.columns, encoder, window_tokens) as rows:
         yield rows
 
@@ -200,6 +203,10 @@ def make_common_trainer(
 ) -> SwarmTrainer:
     """Loads the model and returns the trainer that executes the training steps for all peers."""
     check_has_no_budget(options.sft)
+    if wants_output_dir(options.sft):
+        raise ConfigError(
+            "--sft report_to and save_strategy have no effect in a simulation; remove them"
+        )
     all_rows = datasets.concatenate_datasets(list(rows.values()))
     plan = run.plan(
         all_rows,
@@ -276,7 +283,7 @@ def make_learner(
     num_steps = arms.count_steps(manifest, len(peers), steps_of_epochs)
     rows_per_step = size.num_micro_batches * size.micro_batch_size
     rows_per_epoch = size.steps_per_epoch * rows_per_step
-    stream = shuffled_rows(own_rows, seed, first_row=0, rows_per_epoch=rows_per_epoch)
+    stream = trainer.rows_of_epochs(own_rows, seed, first_row=0, epoch_rows=rows_per_epoch)
     batches = trainer.collate(stream, size.micro_batch_size)
     schedule = Schedule(args.to_dict() | {"learning_rate": size.learning_rate}, manifest.inner)
     trainer.optimizer = None
@@ -310,7 +317,7 @@ def _rows_of_epoch(trainer: SwarmTrainer, rows: datasets.Dataset) -> datasets.Da
     A small dataset is repeated up to the minimum epoch length, as it would be on a real peer.
     """
     min_rows = trainer.manifest.inner.min_epoch_steps * trainer.rows_per_step
-    if len(rows) >= min_rows:
+    if len(rows) >= min_rows or not trainer.manifest.repeats_rows:
         return rows
     return rows.select([index % len(rows) for index in range(min_rows)])
 

@@ -154,6 +154,7 @@ class Swarm:
         self._total_steps = total_steps
         self._is_total_given = total_steps is not None
         self._steps_per_epoch: float | None = None
+        self._passes_per_epoch = 1.0
         self._waits_for_others = True
         self._max_held_experts: int | None = None
         self._figures = PeerFigures()
@@ -858,7 +859,8 @@ class Swarm:
         if self._step_watch is not None:
             self._step_watch.end_step(is_sync=session.is_sync)
         if self._steps_per_epoch is not None:
-            self._figures.update(epochs=self._num_trained_steps / self._steps_per_epoch)
+            num_epochs = self._num_trained_steps / self._steps_per_epoch
+            self._figures.update(epochs=num_epochs * self._passes_per_epoch)
         if session.channel.is_open:
             with activity.step("waiting for the round"):
                 session.after_step(self._counter.num_steps)

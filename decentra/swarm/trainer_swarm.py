@@ -29,6 +29,7 @@ class TrainerSwarm(Swarm):
         *args: Positional arguments for `Swarm`.
         steps_per_epoch: The number of steps per epoch, as an alternative to `total_steps`. The run
             then determines the number of epochs.
+        passes_per_epoch: How often an epoch repeats the rows. `status` reports the real passes.
         num_rows: The number of rows in this peer's dataset.
         prompt_format: The format of those rows, which `decentra generate` uses for its prompts.
         wait_for_others: Whether to wait for slower peers at the end, so that all peers finish with
@@ -48,6 +49,7 @@ class TrainerSwarm(Swarm):
         self,
         *args: Any,
         steps_per_epoch: float | None = None,
+        passes_per_epoch: float = 1.0,
         num_rows: int | None = None,
         prompt_format: PromptFormat | None = None,
         wait_for_others: bool = True,
@@ -60,6 +62,7 @@ class TrainerSwarm(Swarm):
         self.figures.stats = TrainingStats(prompt_format=prompt_format)
         self.figures.update(num_rows=num_rows)
         self._steps_per_epoch = steps_per_epoch
+        self._passes_per_epoch = passes_per_epoch
         self._waits_for_others = wait_for_others
         self._max_held_experts = max_held_experts
 

@@ -18,6 +18,7 @@ from decentra.errors import ConfigError
 from decentra.runs.identity import identify
 from decentra.runs.loading import print_adoption_notice
 from decentra.runs.peer_state import expected_share_size
+from decentra.runs.sft_arguments import wants_output_dir
 from decentra.train import Run, fetch_run
 from decentra.train.rows.public import PublicRows
 from decentra.train.trainer import ENDLESS_STEPS, PretrainingTrainer, SwarmTrainer
@@ -43,6 +44,7 @@ def make_trainer(
             f"num_train_epochs: all peers train for the run's {run.manifest.stop.epochs:g} epochs; "
             "remove this setting, or use --max-steps to test your machine"
         )
+    overrides: Mapping[str, Any] = peer.sft
     if peer.data:
         prepared = run.prepare_rows(peer.data, peer.sft, peer.columns, peer.eval_data)
         print(prepared.report, prepared.held_out_notice, sep="\n", file=sys.stderr)
@@ -56,10 +58,11 @@ def make_trainer(
         held_out = public.held_out
         prompt_format = public.prompt_format
         stream = public.stream
+        overrides = public.overrides
 
     plan = run.plan(
         rows if peer.data else None,  # a public dataset may have longer rows than its sample
-        peer.sft,
+        overrides,
         device=peer.device,
         bits=peer.bits,
         num_experts=expected_share_size(run.manifest, peer),
@@ -75,7 +78,11 @@ def make_trainer(
     }
     if "num_train_epochs" not in peer.sft:
         defaults["max_steps"] = ENDLESS_STEPS
-    arguments = defaults | run.arguments(rows, peer.sft, plan)
+    arguments = defaults | run.arguments(rows, overrides, plan)
+    if wants_output_dir(arguments):
+        print(
+            f"the Trainer's logs and checkpoints go to {arguments['output_dir']}", file=sys.stderr
+        )
     trainer_class = PretrainingTrainer if run.manifest.has_pretraining_loss else SwarmTrainer
     return trainer_class(
         model=run.model(plan=plan),

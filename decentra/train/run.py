@@ -18,7 +18,7 @@ import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,14 +26,14 @@ from typing import TYPE_CHECKING, Any
 
 from decentra.config import ColumnMap, Manifest, RunKind
 from decentra.config.peer import NO_EVAL_DATA
-from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH
+from decentra.config.sft import MAX_SEQUENCE_TOKENS, SFT_BATCH_SIZE
 from decentra.data.rows import check_is_one_split
 from decentra.devices.plan import DevicePlan, PlanRequest, Precision, Strategy, precision_of
 from decentra.devices.survey import read_machine
 from decentra.errors import ConfigError
 from decentra.hub.auxiliary_files import files_to_fetch, small_files_to_fetch
 from decentra.hub.download import download_weights, resolve_model
-from decentra.models.hf.architecture import limit_length
+from decentra.models.hf.architecture import count_positions, limit_length
 from decentra.models.hf.pretrained import build_meta_model, load_model_config
 from decentra.models.hf.tokenizer import (
     PLAIN_TEMPLATE,
@@ -42,6 +42,7 @@ from decentra.models.hf.tokenizer import (
 )
 from decentra.protocol.auth.invite import is_invite
 from decentra.runs.cache import cached_manifest, missing_files, model_folder, run_state_dir
+from decentra.runs.chats import check_allows_chats
 from decentra.runs.loading import (
     add_run_adapter,
     has_own_precision,
@@ -61,7 +62,7 @@ from decentra.train.rows.encoding import RowEncoder, make_encoder
 from decentra.train.rows.inspection import count_max_tokens, is_prepared
 from decentra.train.rows.preparation import (
     PreparedRows,
-    check_most_rows_fit,
+    check_rows_fit,
     prepare_rows,
     with_validation_rows,
 )
@@ -228,17 +229,16 @@ class Run:
                 given, or if the run is meant to memorise its data, no rows are held out.
 
         Raises:
-            ConfigError: An argument is invalid.
-            DataError: The data cannot be read, no row is usable, or the default `max_length`
-                truncates most rows.
+            ConfigError: An argument is invalid, or the run does not allow chats.
+            DataError: The data cannot be read, no row is usable, or a row exceeds the model's
+                context length and no `max_length` is set.
             IntegrityError: The tokenizer or the chat template exceeds its resource limits.
         """
         encoder = self.row_encoder(overrides)
         check_is_one_split(eval_data)
         holds_out = not eval_data and not self.manifest.memorise
         prepared = prepare_rows(data, encoder, self.folder, columns, holds_out=holds_out)
-        if "max_length" not in {*overrides, *(self.manifest.sft or ())}:
-            check_most_rows_fit(prepared.report, encoder)
+        self.check_rows(prepared, overrides)
         if not eval_data or NO_EVAL_DATA in eval_data:
             return prepared
         validation = prepare_rows(eval_data, encoder, self.folder, columns, holds_out=False)
@@ -248,7 +248,26 @@ class Run:
         """Returns the encoder that `prepare_rows` uses. See that method for the possible errors."""
         arguments = self._merge_arguments(None, overrides)
         vocab_size = self.manifest.model.size.vocab_size
-        return make_encoder(self.tokenizer(), arguments, self.folder, vocab_size)
+        encoder = make_encoder(self.tokenizer(), arguments, self.folder, vocab_size)
+        if self.manifest.follows_data_length(overrides):
+            window_tokens = encoder.max_length
+            return replace(
+                encoder, max_length=self._context_tokens, max_window_tokens=window_tokens
+            )
+        return encoder
+
+    def check_rows(self, prepared: PreparedRows, overrides: Mapping[str, Any]) -> None:
+        """Raises an error of `prepare_rows` if these rows would give answers that do not end."""
+        if prepared.has_chats:
+            check_allows_chats(self.manifest)
+        follows_data = self.manifest.follows_data_length(overrides)
+        if follows_data or "max_length" not in {*overrides, *(self.manifest.sft or ())}:
+            check_rows_fit(prepared.report, self.row_encoder(overrides), follows_data=follows_data)
+
+    @cached_property
+    def _context_tokens(self) -> int:
+        num_positions = count_positions(load_model_config(self.folder))
+        return min(num_positions or MAX_SEQUENCE_TOKENS, MAX_SEQUENCE_TOKENS)
 
     # ------------------------------------------------------------ Training arguments
 
@@ -280,8 +299,8 @@ class Run:
         with libraries.naming_differences(self.manifest.libraries):
             check_size(self.manifest, load_model_config(self._source))
         arguments = self._merge_arguments(rows, overrides)
-        length = arguments.get("max_length", SFT_MAX_LENGTH)
-        if is_prepared(rows) and not arguments.get("packing"):
+        length = arguments["max_length"]
+        if is_prepared(rows):
             max_row_tokens = count_max_tokens(rows)
             length = min(length or max_row_tokens, max_row_tokens)
         request = PlanRequest(
@@ -289,7 +308,7 @@ class Run:
             bits=bits,
             num_experts=num_experts or None,
             batch_size=arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE),
-            length=length or SFT_MAX_LENGTH,
+            length=length or self.manifest.max_length,
             is_checkpointed=self._required_checkpointing(overrides),
             strategy=strategy,
         )
@@ -311,7 +330,9 @@ class Run:
     ) -> dict[str, Any]:
         """Returns the arguments for `trl.SFTConfig`.
 
-        `num_train_epochs` is the run's number of epochs, or 1 if its budget is not in epochs.
+        `num_train_epochs` is the run's number of epochs, or 1 if its budget is not in epochs. If no
+        `max_length` is set, it is the model's context length for rows from `prepare_rows`, and at
+        most 1,024 for rows that TRL tokenizes.
 
         Args:
             rows: This peer's dataset, or None if it is not available yet.
@@ -351,8 +372,12 @@ class Run:
             # Peers are weighted by their step counts. Divide the batch among the ranks, so that a
             # peer with more GPUs does not make fewer steps per epoch.
             arguments[_BATCH_SIZE] = math.ceil(self.manifest.batch_size / Ranks.connect().num_ranks)
-        if "max_length" in overrides:  # `init` has already limited the run's `max_length`
-            arguments = limit_length(load_model_config(self.folder), arguments, SFT_MAX_LENGTH)
+        if self.manifest.follows_data_length(overrides):
+            # Only prepared rows have a known length, for which the plan can reserve memory.
+            window_tokens = min(self.manifest.max_length, self._context_tokens)
+            arguments["max_length"] = self._context_tokens if is_prepared(rows) else window_tokens
+        elif "max_length" in overrides:  # `init` has already limited the run's `max_length`
+            arguments = limit_length(load_model_config(self.folder), arguments)
         if is_prepared(rows):
             arguments["assistant_only_loss"] = False  # the labels are already masked
             arguments.setdefault("dataset_kwargs", {"skip_prepare_dataset": True})

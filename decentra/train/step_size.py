@@ -21,13 +21,16 @@ class StepSize:
         micro_batch_size: The number of rows per forward pass on one rank.
         num_micro_batches: The number of gradient accumulation steps.
         learning_rate: The peak learning rate.
-        steps_per_epoch: The number of optimizer steps in one pass over the peer's rows.
+        steps_per_epoch: The number of optimizer steps in one epoch.
+        num_epoch_rows: The number of rows per rank in an epoch whose last batch may be incomplete.
+            None if rows are repeated to fill all of the epoch's batches.
     """
 
     micro_batch_size: int
     num_micro_batches: int
     learning_rate: float
     steps_per_epoch: int
+    num_epoch_rows: int | None = None
 
     def filling_slices(self, stop: StopSpec) -> StepSize:
         """Returns a `StepSize` with smaller batches if the peer has fewer steps than rounds.
@@ -41,7 +44,7 @@ class StepSize:
         if stop.epochs is None or stop.epochs * self.steps_per_epoch >= stop.num_slices:
             return self
         old_rows = self.micro_batch_size * self.num_micro_batches
-        epoch_rows = old_rows * self.steps_per_epoch
+        epoch_rows = self.num_epoch_rows or old_rows * self.steps_per_epoch
         needed_steps = math.ceil(stop.num_slices / stop.epochs)
         new_rows = max(1, epoch_rows // needed_steps)
         sizes_that_fit = range(1, self.micro_batch_size + 1)
@@ -51,4 +54,5 @@ class StepSize:
             num_micro_batches=new_rows // micro_batch_size,
             learning_rate=self.learning_rate * math.sqrt(new_rows / old_rows),
             steps_per_epoch=math.ceil(epoch_rows / new_rows),
+            num_epoch_rows=self.num_epoch_rows,
         )

@@ -34,6 +34,7 @@ from decentra.models.scratch import training_loss
 from decentra.runs.cache import run_state_dir
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
+from decentra.runtime.units import pluralise
 from decentra.swarm.trainer_swarm import TrainerSwarm
 from decentra.train.evaluation import RecipeSwarmCallback
 from decentra.train.expert_tokens import ExpertTokensCallback
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
 ENDLESS_STEPS = 1_000_000_000  # effectively unlimited; the trainer stops when the run ends
 
 Row = dict[str, Any]
+_IS_PADDING = "is_padding"  # marks a repeated row that only completes an epoch's last batch
 
 
 class SwarmTrainer(SFTTrainer):
@@ -130,10 +132,12 @@ class SwarmTrainer(SFTTrainer):
         if swarm_options is not None:
             self._warn_of_other_step_size()
         self.steps_per_epoch = None
+        passes_per_epoch = 1.0
         if stream is None:
             step_size = self.step_size_for(len(self.train_dataset))
             num_steps = math.ceil(len(self.train_dataset) / self.rows_per_step)
             if swarm_options is not None and self.manifest.is_sync:
+                passes_per_epoch = self.announce_repeats("this peer", len(self.train_dataset))
                 step_size = step_size.filling_slices(self.manifest.stop)
                 self._adopt(step_size)
                 num_steps = step_size.steps_per_epoch
@@ -163,6 +167,7 @@ class SwarmTrainer(SFTTrainer):
                 total_steps=None,
                 num_rows=None if stream else len(self.train_dataset),
                 steps_per_epoch=self.steps_per_epoch,
+                passes_per_epoch=passes_per_epoch,
                 prompt_format=prompt_format,
                 max_held_experts=None if plan is None else plan.max_held_experts,
                 **swarm_options,
@@ -189,12 +194,38 @@ class SwarmTrainer(SFTTrainer):
     def step_size_for(self, num_rows: int) -> StepSize:
         """Returns the `StepSize` that this trainer's arguments imply for `num_rows` rows."""
         num_steps = math.ceil(num_rows / self.rows_per_step)
+        if self.manifest.is_sync:
+            num_steps = max(self.manifest.inner.min_epoch_steps, num_steps)
+        rows_per_rank = math.ceil(num_rows / self.args.world_size)
         return StepSize(
             micro_batch_size=self.args.per_device_train_batch_size,
             num_micro_batches=self.args.gradient_accumulation_steps,
             learning_rate=self.args.learning_rate,
-            steps_per_epoch=max(self.manifest.inner.min_epoch_steps, num_steps),
+            steps_per_epoch=num_steps,
+            num_epoch_rows=None if self.manifest.repeats_rows else rows_per_rank,
         )
+
+    def announce_repeats(self, owner: str, num_rows: int) -> float:
+        """Returns the passes over `num_rows` rows in an epoch, and prints a notice if above one."""
+        epoch_rows = self.manifest.inner.min_epoch_steps * self.rows_per_step
+        num_epochs = self.manifest.stop.epochs
+        if not self.manifest.repeats_rows or num_epochs is None or num_rows >= epoch_rows:
+            return 1.0
+        activity.print_line(
+            f"{owner} has only {pluralise(num_rows, 'row')}, so each epoch repeats them to fill "
+            f"{epoch_rows}: {round(num_epochs * epoch_rows / num_rows, 1):g} passes in total. "
+            "With an explicit --epochs, each epoch is exactly one pass"
+        )
+        return epoch_rows / num_rows
+
+    def rows_of_epochs(
+        self, rows: Dataset, seed: int, first_row: int, epoch_rows: int
+    ) -> Iterator[Row]:
+        """Yields `shuffled_rows`. Unless the run repeats rows, `collate` will drop the repeats."""
+        stream = shuffled_rows(rows, seed, first_row, epoch_rows)
+        for position, row in enumerate(stream, start=first_row):
+            is_padding = not self.manifest.repeats_rows and position % epoch_rows >= len(rows)
+            yield row | {_IS_PADDING: True} if is_padding else row
 
     def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:  # type: ignore[override]
         """Yields this rank's batches. The first batch is requested after the peer has joined."""
@@ -204,11 +235,12 @@ class SwarmTrainer(SFTTrainer):
         self.control.should_training_stop = True  # a stream ends when the run ends
 
     def collate(self, rows: Iterator[Row], micro_batch_size: int) -> Iterator[dict[str, Tensor]]:
-        """Yields this rank's micro-batches of the rows."""
+        """Yields this rank's micro-batches of the rows. An empty one keeps a repeated row."""
         num_ranks = self.args.world_size
         num_rows = micro_batch_size * num_ranks
         while len(batch := list(islice(rows, num_rows))) == num_rows:
-            yield self.data_collator(batch[self.args.process_index :: num_ranks])
+            own = batch[self.args.process_index :: num_ranks]
+            yield self.data_collator([row for row in own if _IS_PADDING not in row] or own[:1])
 
     def create_optimizer(self, model: nn.Module | None = None) -> Any:
         """Creates the optimizer. AdamW's updates are orthogonalised if the run requires it."""
@@ -343,8 +375,8 @@ class SwarmTrainer(SFTTrainer):
 
     def _rows_from(self, step: int, seed: int) -> Iterator[Row]:
         """Yields the rows of `step` and of all later steps."""
-        rows_per_epoch = (self.steps_per_epoch or 0) * self.rows_per_step
-        return shuffled_rows(self.train_dataset, seed, step * self.rows_per_step, rows_per_epoch)
+        epoch_rows = (self.steps_per_epoch or 0) * self.rows_per_step or len(self.train_dataset)
+        return self.rows_of_epochs(self.train_dataset, seed, step * self.rows_per_step, epoch_rows)
 
     def _rows_of_slices(self, swarm: TrainerSwarm, seed: int) -> Iterator[Row]:
         """Yields the rows of each step in a sync run, following rollbacks and skipped rounds.

@@ -134,7 +134,7 @@ def count_arithmetic(*, num_own: int, is_skewed: bool) -> float:
 
 def measure() -> dict[str, Any]:
     manifest = adapter_run("Qwen3-30B-A3B")
-    plan = plan_device(GAMING_PC, manifest, PlanRequest())
+    plan = plan_device(GAMING_PC, manifest, PlanRequest(bits=4))
     return {
         "ops_per_layer": count_layer(128, CPU)["ops"],
         "ops_per_layer_16": count_layer(16, CPU)["ops"],

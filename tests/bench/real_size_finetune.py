@@ -63,6 +63,7 @@ INIT_OPTIONS = (
     "--bits=4",
     "--rounds=2",
     "--epochs=0.13",  # one step in each round
+    "--set=inner.min_epoch_steps=15",
     "--sft=per_device_train_batch_size=1",
     "--sft=max_length=16",
     "--set=inner.replay=false",

@@ -43,6 +43,7 @@ def test_a_run_that_overfits_hands_over_an_earlier_round(
     with LocalCluster(tmp_path) as cluster:
         options = ["--peers", "1", "--epochs", "12", "--rounds", str(NUM_ROUNDS)]
         options += ["--sft", "learning_rate=3e-3", "--set", f"rounds.history_bytes={history_bytes}"]
+        options += ["--set", "inner.min_epoch_steps=15"]
         host = start_host(cluster, *options)
         invite = cluster.invite_of(host)
         files = ["--data", str(data), "--eval-data", str(validation)]

@@ -21,7 +21,7 @@ from tests.support.processes import LocalCluster
 pytestmark = pytest.mark.timeout(600)
 
 DEADLINE_S = 300.0
-NUM_ROWS = {"cleo": 200, "anna": 70, "ben": 9}  # the first holds rows out, the last repeats them
+NUM_ROWS = {"cleo": 200, "anna": 70, "ben": 9}  # the first holds rows out, the last may repeat them
 
 
 def train_for_real(cluster: LocalCluster, run: Path, data: dict[str, Path]) -> Path:
@@ -53,7 +53,8 @@ def simulate(run_dir: Path, data: dict[str, Path], adapter: Path) -> None:
 @pytest.mark.parametrize(
     ("family", "options"),
     [
-        ("dense", []),
+        ("dense", ["--set", "inner.min_epoch_steps=15"]),
+        pytest.param("dense", ["--epochs", "1.2"], marks=pytest.mark.trial),
         pytest.param("granitemoe", [], marks=pytest.mark.trial),
         pytest.param(
             "dense",

@@ -34,7 +34,7 @@ SETTINGS = (
 # Rounds of about five steps, and budgets that no test uses up. Async trainers overlap their rounds.
 MODES = {
     "async": (ENDLESS, "rounds.inner_steps=5", "rounds.straggler_timeout_s=15"),
-    "sync": ("mode=sync", "stop.epochs=300", "stop.rounds=2000"),
+    "sync": ("mode=sync", "stop.epochs=300", "inner.min_epoch_steps=15", "stop.rounds=2000"),
 }
 
 

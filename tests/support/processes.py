@@ -62,7 +62,7 @@ TINY = (
 # Budgets that no test uses up. Each mode keeps its defaults, apart from shorter waits.
 MODES = {
     "async": (ENDLESS, "rounds.min_interval_s=0", "rounds.straggler_timeout_s=8"),
-    "sync": ("mode=sync", "stop.epochs=100", "stop.rounds=2000"),
+    "sync": ("mode=sync", "stop.epochs=100", "inner.min_epoch_steps=15", "stop.rounds=2000"),
 }
 
 

@@ -52,6 +52,9 @@ def show_rows(
         on_example = None if as_json else partial(_print_row, run)
         holds_out = not run.manifest.memorise
         prepared = prepare_rows(data, encoder, run.folder, columns, on_example, holds_out=holds_out)
+        if not as_json:
+            print(prepared.report, flush=True)
+        run.check_rows(prepared, sft)
     report = prepared.report
     num_held_out = len(prepared.held_out or ())
     if as_json:
@@ -67,7 +70,6 @@ def show_rows(
         print_json({"ok": True, "row": shown} | asdict(report) | counts)
         return
 
-    print(report)
     print(f"sequences: {len(prepared.train)} to train on, {num_held_out} held out")
 
 

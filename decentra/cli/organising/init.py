@@ -87,7 +87,10 @@ def init(
     ] = None,
     epochs: Annotated[
         float | None,
-        typer.Option(help="sync only: number of epochs over each peer's data; default: 3"),
+        typer.Option(
+            help="sync only: exact number of passes over each peer's data. Default: 3 epochs, in "
+            "which a very small dataset is repeated"
+        ),
     ] = None,
     memorise: Annotated[
         bool,

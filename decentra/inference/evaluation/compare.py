@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentra.config import ColumnMap
-from decentra.config.sft import ROW_ARGUMENTS, SFT_MAX_LENGTH
+from decentra.config.sft import ROW_ARGUMENTS
 from decentra.data.normalize import DataRow
 from decentra.data.report import RowReport
 from decentra.data.rows import check_is_one_split, read_rows
@@ -211,8 +211,8 @@ def make_eval_encoder(model: Path, arguments: Mapping[str, Any]) -> tuple[RowEnc
         raise ConfigError(f"--sft {min(unused)}: expected one of {', '.join(ROW_ARGUMENTS)}")
     arguments = read_row_arguments(model) | dict(arguments)
     config = config_of(model)
-    max_length = min(SFT_MAX_LENGTH, count_positions(config) or SFT_MAX_LENGTH)
-    limited = limit_length(config, {"max_length": max_length, **arguments}, max_length)
+    max_length = arguments.get("max_length") or count_positions(config)
+    limited = limit_length(config, arguments | {"max_length": max_length})
     window_tokens = limited["max_length"] if arguments.get("max_length") else window_length(config)
     tokenizer = tokenizer_of(model)
     tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE  # as in training

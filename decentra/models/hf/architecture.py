@@ -112,26 +112,22 @@ def count_positions(config: PreTrainedConfig) -> int | None:
     return None
 
 
-def limit_length(
-    config: PreTrainedConfig, arguments: Mapping[str, Any], default_length: int
-) -> dict[str, Any]:
+def limit_length(config: PreTrainedConfig, arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Returns `trl.SFTConfig` arguments with `max_length` capped at the model's context length.
 
-    An explicit `max_length` is left unchanged for models with rotary position embeddings, which
-    have no hard length limit.
+    `max_length` is left unchanged for models with rotary position embeddings, which have
+    no hard length limit.
 
     Args:
         config: The model's configuration.
-        arguments: The `SFTConfig` arguments. `max_length` is optional, and a value of None
-            disables truncation.
-        default_length: The length to assume if `arguments` does not contain `max_length`.
+        arguments: The `SFTConfig` arguments. A `max_length` of None disables truncation.
     """
     num_positions = count_positions(config)
-    length = arguments.get("max_length", default_length)
+    length = arguments["max_length"]
     if num_positions is None or (length is not None and length <= num_positions):
         return dict(arguments)
     is_rotary = bool(getattr(config.get_text_config(decoder=True), "rope_parameters", None))
-    if is_rotary and "max_length" in arguments:
+    if is_rotary:
         return dict(arguments)
     warnings.warn(
         f"the model has {num_positions} positions, so max_length is {num_positions} "

@@ -55,12 +55,14 @@ class InitialModel:
         folder: The checkpoint folder, or None for random initialization. For an adapter run on a
             Hub model, the folder may not contain the weights.
         hub: The model's `name@commit` on the Hub, or None for other models.
+        end_of_turn: The token with which a pretrained model must end its answers, if it has one.
     """
 
     config: PreTrainedConfig
     files: Mapping[str, bytes | Path]
     folder: Path | None = None
     hub: str | None = None
+    end_of_turn: int | None = None
 
 
 # ---------------------------------------------------------------- pretrained models
@@ -106,26 +108,28 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
         files[TOKENIZER_CONFIG] = json.dumps(with_class).encode()
     if hub is None and not is_full:
         files |= _weight_files(source)
-    base = InitialModel(config, files, source, hub)
-    _check_end_of_turn(base, meta_model, tokenizer, is_full=is_full)
+    base = InitialModel(config, files, source, hub, _checked_end_of_turn(meta_model, tokenizer))
     if hub is not None:
         download_extras(source, hub, [README_FILE])  # The model card specifies the licence.
     return base
 
 
-def _check_end_of_turn(
-    base: InitialModel,
-    meta_model: PreTrainedModel,
-    tokenizer: PreTrainedTokenizerBase,
-    *,
-    is_full: bool,
-) -> None:
-    """Checks that the model can learn to generate the end-of-turn token."""
+def has_untrained_end_of_turn(base: InitialModel, meta_model: PreTrainedModel) -> bool:
+    """Returns whether the model cannot end an answer unless its output layer is trained."""
+    if base.folder is None or base.end_of_turn is None:
+        return False
+    return is_untrained(base.end_of_turn, meta_model, base.folder, base.hub)
+
+
+def _checked_end_of_turn(
+    meta_model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase
+) -> int | None:
+    """Returns the token that ends answers. Raises ConfigError if the model lacks that token."""
     token = _end_of_turn(tokenizer)
     if token is None:
         token = tokenizer.eos_token_id
     if token is None:
-        return
+        return None
     name = repr(tokenizer.convert_ids_to_tokens(token))[:80]
     remedy = "pass --chat-template FILE that ends answers with a token the model was trained on"
     vocab_size = len(meta_model.get_output_embeddings().weight)
@@ -134,14 +138,7 @@ def _check_end_of_turn(
             f"answers end with {name}, which is token {token}, but the model has only "
             f"{vocab_size} tokens. Use the model's own tokenizer, or {remedy}"
         )
-    assert base.folder is not None
-    if not is_full and is_untrained(token, meta_model, base.folder, base.hub):
-        warnings.warn(
-            f"answers end with {name}, which is untrained in this model. An adapter cannot learn "
-            "it, so after training on chats the answers would not end. Use the model's "
-            f"instruction-tuned version, or --full, or {remedy}",
-            stacklevel=4,
-        )
+    return token
 
 
 def _end_of_turn(tokenizer: PreTrainedTokenizerBase) -> int | None:

@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
 from decentra.config.dataset import NUM_SEEDS
 from decentra.config.sections import PlacementSpec
-from decentra.config.sft import SFT_MAX_LENGTH
+from decentra.data.held_out import decode_held_out
 from decentra.devices.forecast import FLOAT_BYTES, USUAL_NUM_PEERS, round_s
 from decentra.devices.memory import check_memory
 from decentra.devices.plan import possible_bits
@@ -54,6 +54,7 @@ from decentra.models.hf.export import list_saved_tensors
 from decentra.models.scratch import build_model
 from decentra.models.sharing.shared import shared_tensors
 from decentra.models.size import measure_model_size, why_experts_stay_fused
+from decentra.runs.chats import CHAT_REMEDIES, check_allows_chats
 from decentra.runs.creating import defaults, scaling
 from decentra.runs.creating.dataset_rows import read_held_out_file
 from decentra.runs.creating.initial_adapter import InitialAdapter, open_adapter
@@ -66,6 +67,7 @@ from decentra.runs.creating.initial_checkpoint import (
 )
 from decentra.runs.creating.initial_model import (
     InitialModel,
+    has_untrained_end_of_turn,
     new_model,
     open_pretrained,
     read_model_config,
@@ -81,7 +83,7 @@ from decentra.runtime import activity, libraries
 if TYPE_CHECKING:
     from peft import LoraConfig
     from torch import nn
-    from transformers import PreTrainedConfig
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 
 @dataclass(frozen=True)
@@ -266,15 +268,34 @@ def create_run(
             usual = merge_settings(usual, {"inner": {"replay": True}})
         if dataset is not None:
             usual = merge_settings(usual, {"dataset": {"seed": secrets.randbelow(NUM_SEEDS)}})
-        merged = merge_settings(usual, chosen, computed)
-        merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
+        if "epochs" in given.get("stop", {}):  # An explicit number of epochs is obeyed exactly.
+            usual = merge_settings(usual, {"inner": {"min_epoch_steps": 1}})
+        has_frozen_head = is_adapter or not sharing.trains_dense
+        if has_frozen_head and "allow_chats" not in given:
+            usual = merge_settings(usual, _chat_settings(initial, meta_model))
+        merged = merge_settings({"sft": {"max_length": None}}, usual, chosen, computed)
+        if merged["sft"]["max_length"] is not None:
+            merged["sft"] = limit_length(initial.config, merged["sft"])
         draft = parse_config(Manifest, merged, "init")
         _check_bits(draft.model.bits, size, is_adapter=is_adapter)
         _warn_of_few_experts(draft, weights.num_experts, sharing)
         files = dict(initial.files)
         if draft.dataset is not None:
-            files[HELD_OUT_FILE] = read_held_out_file(draft.dataset)
+            files[HELD_OUT_FILE] = held_out_file = read_held_out_file(draft.dataset)
+            if any(row.is_chat for row in decode_held_out(held_out_file)):
+                check_allows_chats(draft)
         return write_run(run, draft, weights, size, files, given)
+
+
+def _chat_settings(initial: InitialModel, meta_model: PreTrainedModel) -> Settings:
+    """Returns the default of `allow_chats` for a run that does not train the output layer."""
+    if not has_untrained_end_of_turn(initial, meta_model):
+        return {}
+    activity.print_line(
+        "this run accepts plain text and completions, but no chats, because the model's "
+        f"end-of-turn token is untrained and its answers would not end. {CHAT_REMEDIES}"
+    )
+    return {"allow_chats": False}
 
 
 def _check_bits(bits: int | None, size: ModelSize, *, is_adapter: bool) -> None:

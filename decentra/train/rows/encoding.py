@@ -66,6 +66,7 @@ class RowEncoder:
         stop_tokens: The tokens at which generation stops. The first is the tokenizer's EOS token.
         is_answers_only: Whether prompts are masked from the loss. Plain text is never masked.
         max_length: The length at which chats and completions are truncated, or None for no limit.
+        max_window_tokens: A further limit for windows of plain text and for packed sequences.
         keeps_end: Whether truncation removes the start of a sequence instead of the end.
         vocab_size: The number of embeddings in the model. Rows with out-of-range token IDs are
             skipped, because they would cause an uninformative crash on a GPU.
@@ -81,6 +82,12 @@ class RowEncoder:
     vocab_size: int | None = None
     joins_documents: bool = True
     is_packing: bool = False
+    max_window_tokens: int | None = None
+
+    @property
+    def window_tokens(self) -> int | None:
+        """The length of a window of plain text or a packed sequence, or None for no limit."""
+        return min(filter(None, (self.max_length, self.max_window_tokens)), default=None)
 
     def encode(self, row: DataRow) -> EncodedRow:
         """Returns the row's token sequences, or the reason why the row is skipped.
@@ -139,7 +146,7 @@ class RowEncoder:
 
     def _encode_whole(self, row: DataRow) -> tuple[list[tuple[list[int], list[int]]], list[str]]:
         """Returns the untruncated tokens and labels of each sequence, and the notes on the row."""
-        if "messages" in row.values or isinstance(row.values.get("prompt"), list):
+        if row.is_chat:
             texts, notes = self._render_chat(row.values)
             return [self._tokenize(text) for text in texts], notes
         notes = [] if self.stop_tokens else ["no EOS token is appended, since the model has none"]

@@ -1,4 +1,4 @@
-"""Packs tokenized rows (training examples) into sequences of at most `max_length` tokens.
+"""Packs tokenized rows (training examples) into sequences of the encoder's `window_tokens`.
 
 `pack` packs a stream of rows in arrival order. Local data takes two steps, so that a restarted peer
 can resume at nearly the same position even if the data was edited. First, `cut_into_pieces` splits
@@ -29,10 +29,11 @@ def pack(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator[TokenSeque
     Plain text is split into windows. Chats and completions are never split. If `packing` is
     enabled, TRL packs several examples into one sequence, with no attention between the examples.
     """
-    if encoder.max_length is None:
+    length = encoder.window_tokens
+    if length is None:
         return (sequence for row in rows for sequence in row.sequences)
-    sequences = _cut_text(rows, encoder.max_length, joins_documents=encoder.joins_documents)
-    return _pack_best_fit(sequences, encoder.max_length) if encoder.is_packing else sequences
+    sequences = _cut_text(rows, length, joins_documents=encoder.joins_documents)
+    return _pack_best_fit(sequences, length) if encoder.is_packing else sequences
 
 
 def cut_into_pieces(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator[TokenSequence]:
@@ -41,7 +42,7 @@ def cut_into_pieces(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator
     The `is_packed` flag marks the pieces to pass to `pack_pieces`. The `is_joined` flag marks the
     short text windows that `pack_pieces` may concatenate and split again.
     """
-    length = encoder.max_length
+    length = encoder.window_tokens
     if length is None:
         yield from pack(rows, encoder)
         return
@@ -53,10 +54,11 @@ def cut_into_pieces(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator
 
 def pack_pieces(pieces: Iterable[TokenSequence], encoder: RowEncoder) -> Iterator[TokenSequence]:
     """Packs pieces in order. Each resulting sequence inherits the `key` of one of its pieces."""
-    assert encoder.max_length is not None
-    sequences = _join_pieces(pieces, encoder.max_length)
+    length = encoder.window_tokens
+    assert length is not None
+    sequences = _join_pieces(pieces, length)
     if encoder.is_packing:
-        sequences = _pack_next_fit(sequences, encoder.max_length)
+        sequences = _pack_next_fit(sequences, length)
     return (sequence | {"is_packed": True} for sequence in sequences)
 
 
@@ -79,12 +81,13 @@ def _join_pieces(pieces: Iterable[TokenSequence], length: int) -> Iterator[Token
 def _pack_next_fit(pieces: Iterable[TokenSequence], length: int) -> Iterator[TokenSequence]:
     """Packs pieces with the next-fit algorithm, which preserves their order, unlike best-fit.
 
-    Unused space costs no compute, because TRL does not pad packed sequences.
+    Unused space costs no compute, because TRL does not pad packed sequences. A piece that is
+    longer than `length` forms a sequence by itself.
     """
     together: list[TokenSequence] = []
     num_tokens = 0
     for piece in pieces:
-        if num_tokens + len(piece["labels"]) > length:
+        if together and num_tokens + len(piece["labels"]) > length:
             yield _concatenate(together)
             together = []
             num_tokens = 0
@@ -137,8 +140,9 @@ def _pack_best_fit(sequences: Iterable[TokenSequence], length: int) -> Iterator[
     max_tokens = PACKED_ROWS_PER_BATCH * length
     for batch in make_batches(sequences, lambda row: len(row["input_ids"]), max_tokens):
         rows = Dataset.from_list(batch).select_columns(["input_ids", "labels"])
+        longest = max(len(row["input_ids"]) for row in batch)  # TRL would truncate it to `length`.
         # Use an iterable dataset to suppress the progress bar.
-        yield from pack_dataset(rows.to_iterable_dataset(), length, "bfd")
+        yield from pack_dataset(rows.to_iterable_dataset(), max(length, longest), "bfd")
 
 
 def make_batches(

@@ -40,7 +40,7 @@ from decentra.runtime import activity
 from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
 from decentra.train.rows.order import key_of, read_column, spread_copies
 from decentra.train.rows.packing import cut_into_pieces, make_batches, pack, pack_pieces
-from decentra.train.rows.prompts import count_formats
+from decentra.train.rows.prompts import count_formats, has_chats
 
 MIN_TOKENS_TO_HOLD_OUT = 8192  # With packing, data with fewer tokens gets no validation split.
 MAX_VALIDATION_ROWS = 256  # Kept small because the other peers wait during validation.
@@ -69,6 +69,7 @@ class PreparedRows:
         prompt_format: The most common format among the usable rows, to pass to `Swarm`.
         held_out_notice: A message for the user that describes the validation rows, including how
             many rows are excluded from training.
+        has_chats: Whether any usable row is a chat.
     """
 
     train: Any
@@ -77,6 +78,7 @@ class PreparedRows:
     example: TokenSequence
     prompt_format: PromptFormat | None
     held_out_notice: str
+    has_chats: bool = False
 
 
 def prepare_rows(
@@ -116,12 +118,13 @@ def prepare_rows(
     pieces = store_sequences(cut_into_pieces(chain([first], usable), encoder), folder)
 
     min_rows = MIN_ROWS_TO_HOLD_OUT
-    if encoder.max_length and (encoder.is_packing or (first.is_text and encoder.joins_documents)):
-        min_rows = MIN_TOKENS_TO_HOLD_OUT // encoder.max_length
+    window_tokens = encoder.window_tokens
+    if window_tokens and (encoder.is_packing or (first.is_text and encoder.joins_documents)):
+        min_rows = MIN_TOKENS_TO_HOLD_OUT // window_tokens
     train, held_out = pieces, None
     notice = "no rows are held out, so there is no held-out loss"
     if holds_out:
-        train, held_out = _hold_out(pieces, min_rows, encoder.max_length)
+        train, held_out = _hold_out(pieces, min_rows, window_tokens)
         notice = "too few rows for a held-out set, so there is no held-out loss"
     train = _pack_by_key(train, encoder, folder).remove_columns("is_joined")
     if held_out is not None:
@@ -130,23 +133,34 @@ def prepare_rows(
             "Use --eval-data to choose other rows instead, or none"
         )
         held_out = _pack_by_key(held_out, encoder, folder).remove_columns(BOOKKEEPING_COLUMNS)
-    return PreparedRows(train, held_out, report, example, usual_format(formats), notice)
+    prompt_format = usual_format(formats)
+    return PreparedRows(train, held_out, report, example, prompt_format, notice, has_chats(formats))
 
 
-def check_most_rows_fit(report: RowReport, encoder: RowEncoder) -> None:
-    """Raises DataError if most rows exceed `max_length`. Call this only for the default length."""
+def check_rows_fit(report: RowReport, encoder: RowEncoder, *, follows_data: bool) -> None:
+    """Raises DataError if too many rows exceed a `max_length` that nobody has chosen.
+
+    Args:
+        report: The statistics of the encoded rows.
+        encoder: The encoder that encoded them.
+        follows_data: Whether `max_length` is the model's context length, which every row must fit.
+            Otherwise it is the length that an earlier format implies, which half of them must fit.
+    """
     limit = encoder.describe_limit()
     dropped = [tally for reason, tally in report.left_out.items() if reason.endswith(limit)]
     num_dropped = sum(tally.num_rows for tally in dropped)
     num_too_long = report.num_cut + num_dropped
     num_rows = report.num_read - report.num_left_out + num_dropped
-    if 2 * num_too_long > num_rows:
-        raise DataError(
-            f"{num_too_long} of {num_rows} rows are longer than the default of "
-            f"{encoder.max_length} tokens, so the model would not learn how their answers end. "
-            "Pass a larger --sft max_length=N, which takes more memory, or "
-            f"--sft max_length={encoder.max_length} to truncate them"
-        )
+    if num_too_long <= (0 if follows_data else num_rows // 2):
+        return
+    kind = "the model's context" if follows_data else "the default"
+    remedy = "Shorten or remove them" if follows_data else "Pass a larger --sft max_length=N"
+    origin = [*report.cut.values(), *dropped][0].origins[0]
+    raise DataError(
+        f"{num_too_long} of {num_rows} rows are longer than {kind} of {encoder.max_length} tokens "
+        f"(such as {origin}), so the model would not learn how their answers end. {remedy}, or "
+        f"pass --sft max_length={encoder.max_length} to truncate them"
+    )
 
 
 def with_validation_rows(prepared: PreparedRows, validation: PreparedRows) -> PreparedRows:

@@ -27,7 +27,7 @@ def format_of(row: DataRow) -> PromptFormat:
     values = row.values
     if "text" in values:
         return PromptFormat("text")
-    if isinstance(values.get("prompt"), str):
+    if not row.is_chat:
         return PromptFormat("completion")
     chat = values.get("messages") or values["prompt"] + values["completion"]
     enable_thinking = values.get("chat_template_kwargs", {}).get("enable_thinking")
@@ -47,6 +47,11 @@ def count_formats(
         if encoded.sequences:
             counts[format_of(row)] += 1
         yield row, encoded
+
+
+def has_chats(counts: Counter[PromptFormat]) -> bool:
+    """Returns whether `count_formats` has counted a chat."""
+    return any(prompt_format.kind == "chat" for prompt_format in counts)
 
 
 def render_prompt(encoder: RowEncoder, prompt_format: PromptFormat, chat: Chat) -> str:

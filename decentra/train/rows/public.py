@@ -28,6 +28,7 @@ from decentra.data.report import RowReport
 from decentra.errors import ConfigError, DataError, DecentraError, IntegrityError
 from decentra.hub.sanitiser import HELD_OUT_FILE
 from decentra.protocol.shards import ShardCursor
+from decentra.runs.chats import check_allows_chats
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.trainer_swarm import TrainerSwarm
@@ -36,14 +37,18 @@ from decentra.train.rows.packing import pack
 from decentra.train.rows.prefetching import EncodedPiece, EncoderProcess, ShardPrefetcher, pieces_of
 from decentra.train.rows.preparation import (
     BOOKKEEPING_COLUMNS,
+    check_rows_fit,
     encode_rows,
     keep_usable,
     store_sequences,
 )
-from decentra.train.rows.prompts import count_formats
+from decentra.train.rows.prompts import count_formats, has_chats
 from decentra.train.run import Run
 
 PAUSED = "paused until this peer joins again with the current dataset"
+# Unless `max_length` is set, it is this multiple of the longest held-out row, so that few of the
+# rows that the peer has not seen yet are truncated.
+LENGTH_MARGIN = 2
 READY_POLL_S = 0.05  # Poll timeout for rows. The trainer handles sidecar requests between polls.
 
 
@@ -63,9 +68,11 @@ class PublicRows:
             any shards are assigned.
         held_out: The prepared held-out rows, or None if the dataset is too small to have any.
         prompt_format: The most common format among the held-out or sampled rows.
+        overrides: This peer's arguments, with the `max_length` that suits those rows.
 
     Raises:
-        ConfigError: If the run has no public dataset.
+        ConfigError: If the run has no public dataset, or does not allow its chats.
+        DataError: If a sampled row exceeds the model's context length and no `max_length` is set.
         IntegrityError: If the run's held-out rows are missing or malformed.
     """
 
@@ -81,15 +88,24 @@ class PublicRows:
         self._encoder = run.row_encoder(overrides)
         self._folder = run.folder
         self._formats: Counter[PromptFormat] = Counter()
+        self._longest_tokens = 0  # The length of the longest sampled row that is not plain text.
         if HELD_OUT_FILE not in run.manifest.files:
             raise IntegrityError("the run is missing its held-out rows; contact the organiser")
         self._held_out_rows = decode_held_out((run.folder / HELD_OUT_FILE).read_bytes())
+
+        report = RowReport()
+        self.held_out = self._prepare_held_out(report)
+        self.sample = self._find_sample(report) if self.held_out is None else self.held_out
+        self.prompt_format = usual_format(self._formats)
+        if has_chats(self._formats):
+            check_allows_chats(run.manifest)
+        self.overrides = overrides
+        if run.manifest.follows_data_length(overrides):
+            check_rows_fit(report, self._encoder, follows_data=True)
+            self.overrides = {**overrides, "max_length": self._choose_length()}
+            self._encoder = run.row_encoder(self.overrides)
         if self._ranks.is_first:
             self._encoder_process = EncoderProcess(self._encoder, self._folder)
-
-        self.held_out = self._prepare_held_out()
-        self.sample = self._find_sample() if self.held_out is None else self.held_out
-        self.prompt_format = usual_format(self._formats)
 
     def stream(self, swarm: TrainerSwarm) -> Iterator[TokenSequence]:
         """Yields token sequences from this peer's shards until training ends.
@@ -197,17 +213,22 @@ class PublicRows:
             raise DataError("the first rank cannot read the run's dataset; see its output")
         return result
 
-    def _prepare_held_out(self) -> Any:
-        report = RowReport()
+    def _choose_length(self) -> int:
+        """Returns a `max_length` for the stream, whose rows are not known in advance."""
+        window_tokens, context_tokens = self._encoder.window_tokens, self._encoder.max_length
+        assert window_tokens is not None
+        assert context_tokens is not None
+        return min(max(window_tokens, LENGTH_MARGIN * self._longest_tokens), context_tokens)
+
+    def _prepare_held_out(self, report: RowReport) -> Any:
         held_out = self._prepare(self._held_out_rows, report)
         if report.num_left_out and self._ranks.is_first:
             effect = "; the run therefore has no held-out loss" if held_out is None else ""
             activity.print_line(f"the held-out rows: {report}{effect}")
         return held_out
 
-    def _find_sample(self) -> Any:
+    def _find_sample(self, report: RowReport) -> Any:
         dataset = self._first_dataset
-        report = RowReport()
         with ExitStack() as stack:
             reader = None
             if self._ranks.is_first:
@@ -235,7 +256,12 @@ class PublicRows:
         """
         rows = encode_rows(raw_rows, self._encoder, self._folder)
         rows = count_formats(rows, self._formats)
-        sequences = store_sequences(pack(keep_usable(rows, report), self._encoder), self._folder)
+        usable = list(keep_usable(rows, report))
+        lengths = [
+            len(each["labels"]) for row in usable if not row.is_text for each in row.sequences
+        ]
+        self._longest_tokens = max(lengths, default=0)
+        sequences = store_sequences(pack(usable, self._encoder), self._folder)
         if len(sequences) == 0:
             return None
         stride = math.ceil(len(sequences) / MAX_HELD_OUT_ROWS)

@@ -55,7 +55,7 @@ def test_skipped_files_are_reported_and_a_partial_last_round_counts(
 
     result = join(hosted.invite, tmp_path / "peer", "--data", notes, max_steps=num_steps)
     assert result.code == 0, result.err
-    assert f"{notes / 'c.png'}: line 1 is binary" in result.err
+    assert f"{notes / 'c.png'}: not a text document" in result.err
     assert result.json["num_steps"] == num_steps
 
     peer_id = result.json["peer"]

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -84,6 +85,40 @@ def test_a_training_that_runs_out_of_memory_goes_on_with_less(tmp_path: Path) ->
     assert process.returncode == 0, process.stderr
     assert "restarting with a device plan that needs less memory" in process.stderr
     assert weights_of(tmp_path / "anna").any()
+
+
+@pytest.mark.parametrize(("options", "num_passes"), [(["--epochs=2"], 2), ([], 36)])
+def test_the_announced_passes_are_the_real_ones(
+    options: list[str], num_passes: int, tmp_path: Path
+) -> None:
+    data = write_jsonl(tmp_path / "rows.jsonl", [chat(f"{number}?", "yes") for number in range(5)])
+    base = pretrained(tmp_path / "base")
+    trained: Counter[str] = Counter()
+
+    def count_rows(module: torch.nn.Module, inputs: tuple[torch.Tensor]) -> None:
+        if isinstance(module, torch.nn.Embedding) and torch.is_grad_enabled():
+            trained.update(map(str, inputs[0].tolist()))
+
+    with torch.nn.modules.module.register_module_forward_pre_hook(count_rows):
+        arguments = ("--model", base, "--data", data, "--set=inner.replay=false", *options)
+        assert decentra("train", tmp_path / "anna", *arguments).code == 0
+
+    assert list(trained.values()) == [num_passes] * 5
+    card = (tmp_path / "anna" / "README.md").read_text()
+    assert ("last epoch, 2. Coverage" if options else "passes is 36 for anna.") in card
+
+
+def test_the_trainers_own_files_are_kept_beside_the_adapter(tmp_path: Path) -> None:
+    data = write_rows(tmp_path / "rows.jsonl", "yes")
+    options = (
+        "--data",
+        data,
+        "--epochs=1",
+        "--set=inner.replay=false",
+        "--sft=save_strategy=steps",
+    )
+    run_command("train", tmp_path / "anna", "--model", pretrained(tmp_path / "base"), *options)
+    assert list(tmp_path.glob("anna-logs/checkpoint-*"))
 
 
 def test_a_refused_training_leaves_nothing(tmp_path: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import tomllib
-import warnings
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +17,10 @@ from datasets import Dataset
 from decentra.cli.needs import describe_needs
 from decentra.devices.forecast import default_workload
 from decentra.errors import ConfigError, IntegrityError
+from decentra.runs.creating.recipe import create_run
 from decentra.runs.run_dir import RunDir
 from decentra.train import Run
+from tests.support.chats import chat, write_jsonl
 from tests.support.pretrained import SHAPE, pretrained
 from tests.support.without_host import fetch, finetuning_run
 from tests.unit.runs.base_models import change_config, check_against_layout, logits
@@ -103,9 +104,10 @@ def test_a_head_that_trl_would_skip_is_refused(tmp_path: Path) -> None:
 def test_rows_are_cut_to_the_positions_of_the_model(own: dict[str, Any], tmp_path: Path) -> None:
     source = pretrained(tmp_path / "source", "gpt2", max_position_embeddings=16)
     with pytest.warns(UserWarning, match="has 16 positions"):
-        run = finetuning_run(tmp_path, source)
+        run = finetuning_run(tmp_path, source, arguments={"max_length": 64})
     assert default_workload(run.manifest()).step_tokens == run.manifest().batch_size * 16
     train(run, **own)
+    train(finetuning_run(tmp_path / "default", source), **own)
 
 
 def test_a_chosen_length_stays_for_rotary_positions(tmp_path: Path) -> None:
@@ -192,7 +194,7 @@ def change_end_of_turn(source: Path, matrix_name: str, *, is_zero: bool) -> None
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ["untied", "tied", "zero", "multimodal"])
-def test_an_untrained_end_of_turn_is_named(kind: str, tmp_path: Path) -> None:
+def test_chats_are_refused_with_an_untrained_end_of_turn(kind: str, tmp_path: Path) -> None:
     source = tmp_path / "source"
     if kind == "multimodal":
         multimodal(source)
@@ -200,17 +202,20 @@ def test_an_untrained_end_of_turn_is_named(kind: str, tmp_path: Path) -> None:
         pretrained(source, tie_word_embeddings=kind == "tied")
     matrix_name = "embed_tokens" if kind in ("tied", "multimodal") else "lm_head"
     change_end_of_turn(source, matrix_name, is_zero=kind == "zero")
-    with pytest.warns(UserWarning, match=r"<\|eot\|>.*untrained.*--full"):
-        finetuning_run(tmp_path, source)
+    run = fetch(finetuning_run(tmp_path, source))
+
+    chats = write_jsonl(tmp_path / "chats.jsonl", [{"text": "dog"}, chat("dog?", "lazy")])
+    with pytest.raises(ConfigError, match=r"untrained.*--full.*allow_chats=true"):
+        run.prepare_rows([chats], {})
+    assert run.prepare_rows([write_jsonl(tmp_path / "texts.jsonl", [{"text": "a dog"}])], {}).train
 
 
-def test_an_end_of_turn_that_can_be_learnt_raises_no_alarm(tmp_path: Path) -> None:
-    source = pretrained(tmp_path / "source")
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*untrained")
-        finetuning_run(tmp_path / "trained", source)
-        change_end_of_turn(source, "lm_head", is_zero=False)
-        finetuning_run(tmp_path / "full", source, is_full=True)
+def test_chats_are_allowed_if_the_end_of_turn_can_be_learnt_or_on_request(tmp_path: Path) -> None:
+    source = str(pretrained(tmp_path / "source"))
+    assert create_run(tmp_path / "trained", source).allow_chats
+    change_end_of_turn(Path(source), "lm_head", is_zero=False)
+    assert create_run(tmp_path / "full", source, is_full=True).allow_chats
+    assert create_run(tmp_path / "forced", source, settings={"allow_chats": True}).allow_chats
 
 
 def test_an_end_of_turn_beyond_the_vocabulary_is_refused(tmp_path: Path) -> None:

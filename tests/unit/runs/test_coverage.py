@@ -102,6 +102,13 @@ def test_a_complete_run_raises_no_alarm_and_an_earlier_round_says_what_it_is() -
     )
 
 
+def test_the_result_reports_the_real_passes_over_a_repeated_dataset() -> None:
+    run = SlicedRun(anna=300, ben=60)  # With batches of 8, an epoch has at least 120 rows.
+    for _ in range(2):
+        run.close(anna=1, ben=1)
+    assert report_result(run.state, 2)["choice"].endswith("passes is 3 for ben.")
+
+
 def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path: Path) -> None:
     run = SlicedRun(anna=10)
     run.write(log.Participant("*ben", "invite"))

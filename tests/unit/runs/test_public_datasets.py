@@ -216,6 +216,21 @@ def test_public_rows_are_prepared_like_own_rows(server: FileServer, tmp_path: Pa
     assert max(map(len, public.sample["input_ids"])) == 128
 
 
+@pytest.mark.slow
+def test_the_length_of_a_stream_follows_its_sample(server: FileServer, tmp_path: Path) -> None:
+    rows = [{"instruction": "Who?", "output": "x y " * size} for size in (1, 2, 400)]
+    write_parquet(server.folder / "chats", rows)
+    dataset = list_dataset([f"{server.url}chats/"], None, None, needs_text=False)
+    base = pretrained(tmp_path / "model", max_position_embeddings=8192)
+    run = with_dataset(fetch(finetuning_run(tmp_path, base)), dataset)
+
+    public = PublicRows(run, {}, dataset.source)
+
+    longest = max(map(len, public.sample["input_ids"]))
+    assert longest > 1024
+    assert public.overrides == {"max_length": 2 * longest}
+
+
 def test_a_peer_streams_its_own_hub_dataset_past_the_cache(hub: FileServer, tmp_path: Path) -> None:
     rows = read_rows(["HuggingFaceFW/fineweb-edu"], RowReport(), ColumnMap(text="text"))
     assert [row.values["text"] for row in rows] == TEXTS[:10]

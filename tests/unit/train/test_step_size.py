@@ -36,3 +36,8 @@ def test_more_rounds_do_not_become_more_epochs() -> None:
 def test_other_peers_keep_their_steps(stop: StopSpec) -> None:
     size = StepSize(4, 1, 1.0, 27)
     assert size.filling_slices(stop) == size
+
+
+def test_smaller_batches_add_no_rows_to_an_exact_epoch() -> None:
+    size = StepSize(4, 1, 1.0, steps_per_epoch=3, num_epoch_rows=10).filling_slices(USUAL)
+    assert (size.micro_batch_size, size.steps_per_epoch) == (1, 10)

@@ -426,8 +426,41 @@ def test_copies_of_a_row_are_spread_over_the_epoch(run: Run, tmp_path: Path) -> 
     assert texts.count(texts[0]) == 25
 
 
-def test_the_default_length_may_not_cut_most_rows(tmp_path: Path) -> None:
+@pytest.mark.parametrize("overrides", [{}, {"packing": True}], ids=str)
+def test_the_default_length_follows_the_rows(overrides: dict[str, Any], tmp_path: Path) -> None:
     run = fetch(finetuning_run(tmp_path, pretrained(tmp_path / "base")))
+    chats = [CHAT, [user("Who?"), assistant("x y " * 400 + "The end.")]]
+    data = write_jsonl(tmp_path / "chats.jsonl", [{"messages": chat} for chat in chats])
+
+    rows = run.prepare_rows([data], overrides).train
+
+    longest = max(map(len, rows["input_ids"]))
+    assert 1024 < longest <= run.arguments(rows, overrides)["max_length"]
+    assert any("The end.<|eot|>" in text for text in decode(run, rows))
+    plan = run.plan(rows, overrides)
+    assert plan.workload.step_tokens == plan.micro_batch_size * longest
+    text = write_jsonl(tmp_path / "text.jsonl", [{"text": "x y " * 1000}])
+    assert max(map(len, run.prepare_rows([text], overrides).train["input_ids"])) == 1024
+
+
+@pytest.mark.parametrize("long_turn", [0, 1], ids=["question", "answer"])
+def test_one_row_beyond_the_context_requires_a_choice(long_turn: int, tmp_path: Path) -> None:
+    base = pretrained(tmp_path / "base", max_position_embeddings=128)
+    run = fetch(finetuning_run(tmp_path, base))
+    long_chat = [user("Who?"), assistant("Marta.")]
+    long_chat[long_turn]["content"] = "x y " * 100
+    chats = [CHAT, CHAT, long_chat]
+    data = write_jsonl(tmp_path / "chats.jsonl", [{"messages": chat} for chat in chats])
+
+    with pytest.raises(DataError, match=r"1 of 3 rows .* line 3.*--sft max_length=128"):
+        run.prepare_rows([data], {})
+    report = run.prepare_rows([data], {"max_length": 128}).report
+    assert report.num_cut + report.num_left_out == 1
+
+
+def test_a_run_of_format_13_keeps_its_length_but_may_not_cut_most_rows(tmp_path: Path) -> None:
+    run = fetch(finetuning_run(tmp_path, pretrained(tmp_path / "base")))
+    run = replace(run, manifest=run.manifest.model_copy(update={"format": 13, "sft": {}}))
     long_text = "x y " * 400
     chats = [CHAT, [user("Who?"), assistant(long_text)], [user(long_text), assistant("No.")]]
     rows = [{"messages": chat} for chat in chats]
