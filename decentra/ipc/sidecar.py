@@ -46,7 +46,7 @@ EXIT_POLL_S = 0.02
 RECEIVE_BYTES = 1 << 16
 KILLED_NOTICE = (
     "decentra: this peer was probably killed because the system ran out of memory. Close other "
-    "programs, or join again with --bits 4 or with shorter sequences (--sft max_length=N)"
+    "programs, or join again with shorter sequences (--sft max_length=N)"
 )
 
 SidecarMain = Callable[[Sequence[int]], object]
