@@ -217,7 +217,7 @@ class Service:
         if not tail:
             self.events.emit("service-started", run=self.trust.run_id)
             return
-        self.signed_log.extend(tail)
+        self.signed_log.load(tail, "the host's log")
         self.signed_log.keep_earlier(entries_before(self.store, first))
         self._start_from_log()
         self.events.emit(

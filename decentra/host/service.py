@@ -34,7 +34,7 @@ from decentra.protocol.auth.credentials import (
     sign_statement,
 )
 from decentra.protocol.auth.keys import load_or_create_key
-from decentra.runs.peer_state import BLOBS_DIR
+from decentra.runs.peer_state import BLOBS_DIR, check_state_dir
 from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.runtime.event_loop import run_in_background, run_optional_task
 from decentra.runtime.system import EventSink, Worker, shell_command
@@ -92,8 +92,10 @@ async def averaging_service(
         ManifestMismatch: The manifest was edited after the run began.
         ConfigError: A key is missing or wrong, or the port is in use.
         IntegrityError: The log is damaged.
+        VersionMismatch: A newer release has written to the run's directory.
         Superseded: Another host has taken over the run.
     """
+    await asyncio.to_thread(check_state_dir, run.host)
     _check_manifest_unchanged(run, manifest)
     async with AsyncExitStack() as stack:
         worker = Worker("log")

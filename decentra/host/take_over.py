@@ -30,6 +30,7 @@ from decentra.protocol.messages import RoundCheckpoint, Term, next_number
 from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
 from decentra.runs.access import KNOWN_PEERS_FILE
+from decentra.runs.peer_state import check_state_dir
 from decentra.runs.run_dir import LOG_FILE, MANIFEST_FILE, RunDir
 from decentra.runtime.event_loop import locked_dir
 from decentra.storage.contacts import CONTACTS_FILE
@@ -70,13 +71,14 @@ def take_over(run: RunDir, source: Path) -> None:
         )
     trust = TrustChain(manifest.run_id(), run.run_key().public)
     peer_log = SignedLog(manifest, trust)
-    peer_log.extend(state.entries)  # Verify the signatures before writing anything.
+    peer_log.load(state.entries, str(source / STATE_FILE))  # Verify before writing anything.
+    check_state_dir(run.host)
 
     Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
     with locked_dir(run.host, "a host is running in this folder; stop it first"):
         host_log = SignedLog(manifest, trust)
         with closing(LogStore(run.host / LOG_FILE)) as store:
-            host_log.extend(store.newest()[1])
+            host_log.load(store.newest()[1], str(run.host / LOG_FILE))
             newest_term = max(host_log.state.term, peer_log.state.term)
             generation = next_number(newest_term.generation, time.time())
             identity = service_identity(run, manifest, generation)

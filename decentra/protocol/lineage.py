@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from decentra.protocol.bounds import Count, Label
 
 MAX_EARLIER_TERMS = 32
+UNKNOWN_TERM = ""  # stands for the terms whose commits a snapshot does not list
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +39,7 @@ class BranchPoint:
 class CommitId:
     """Identifies a commit by its term and its sequence number in the run log."""
 
-    term_id: Label = ""
+    term_id: Label = UNKNOWN_TERM
     num_commits: Count = 0
 
     def includes(self, other: CommitId) -> bool:
@@ -90,5 +91,7 @@ def includes_commit(last_commits: Sequence[CommitId], commit: CommitId) -> bool:
     for last in last_commits:
         if last.term_id == commit.term_id:
             return last.includes(commit)
-    is_truncated = len(last_commits) >= MAX_EARLIER_TERMS
+    is_truncated = len(last_commits) >= MAX_EARLIER_TERMS or (
+        bool(last_commits) and last_commits[0].term_id == UNKNOWN_TERM
+    )
     return commit.num_commits <= (last_commits[0].num_commits if is_truncated else 0)

@@ -371,8 +371,8 @@ class Rollback:
         round: In a synchronous run, the round that all fragments are reset to.
         lr_factor: The new learning rate multiplier for the built-in training script. None leaves
             the factor unchanged.
-        restored_round: In an asynchronous run, the round whose weights the organiser restored. It
-            is informational: the run's round counter is not reset.
+        restored_round: The round whose weights were restored, if those of all fragments were. It
+            is informational: only `round` resets the run's round counter.
     """
 
     TAG: ClassVar[str] = "rollback"

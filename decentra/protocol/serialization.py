@@ -105,7 +105,8 @@ def not_understood(name: str, detail: str) -> VersionMismatch:
     """Returns the error for a stored file that is intact, but that this release cannot read."""
     return VersionMismatch(
         f"{name} is not in a format that this version of decentra reads ({detail}). Nothing was "
-        "changed. Install the newer version that wrote it"
+        "deleted. Install the newer version that wrote it. If there is none, the file was edited "
+        "or is damaged, so restore it from a backup"
     )
 
 

@@ -15,6 +15,7 @@ from decentra.errors import ConfigError
 from decentra.ids import RunId
 from decentra.runs.cache import peers_folder
 from decentra.storage.files import Folder
+from decentra.storage.preflight import check_understood
 
 KEY_FILE = "identity.key"
 MANIFEST_FILE = "manifest.json"
@@ -37,14 +38,21 @@ def state_dir(run: RunId, config: PeerConfig) -> Path:
     return config.dir or peers_folder(run) / config.peer_name
 
 
+def check_state_dir(root: Path) -> None:
+    """Raises VersionMismatch if this release must not write to a host's or peer's directory."""
+    check_understood(root, MANIFEST_FILE, BLOBS_DIR)
+
+
 def claim_state_dir(run: RunId, config: PeerConfig) -> Path:
     """Returns `state_dir`, after checking that the peer can safely write there.
 
     Raises:
         ConfigError: The user-specified directory contains files and is not a peer's directory.
+        VersionMismatch: A newer release has written to the directory.
     """
     root = state_dir(run, config)
     if config.dir is None or (root / CLAIM_FILE).is_file():
+        check_state_dir(root)
         return root
     folder = Folder(root)
     for path in sorted(root.iterdir()):

@@ -89,6 +89,13 @@ class FragmentFiles:
 
 
 @dataclass(frozen=True)
+class OptimizerIndex:
+    """The (weights digest, outer optimizer state digest) pairs of one fragment."""
+
+    states: tuple[tuple[Digest, Digest], ...]
+
+
+@dataclass(frozen=True)
 class RoundIndex:
     """The checkpoints and updates needed to rebuild the weights of one round, per fragment."""
 

@@ -17,8 +17,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from decentra.errors import ConfigError, IntegrityError, VersionMismatch
+from decentra.errors import ConfigError, IntegrityError
 from decentra.protocol.log import is_snapshot, link_of, without_signature
+from decentra.protocol.serialization import not_understood
 from decentra.runtime.system import sync_dir
 
 # Larger files skip the integrity check at startup, so that a host starts within seconds. Corruption
@@ -28,6 +29,8 @@ MAX_CHECKED_BYTES = 32 << 20
 ENTRIES_PER_READ = 256
 
 _APPLICATION_ID = 0x44454354  # "DECT"
+# The version of the tables, which is the same in runs of every format. Commit 98c18f43 wrote 19 for
+# the same tables.
 _FORMAT = 21
 # The table `line` has one row per log entry. The column `is_beginning` is true for snapshots.
 _SCHEMA = (
@@ -45,7 +48,7 @@ class LogStore:
 
     Raises:
         ConfigError: The file is not accessible, is in use, or belongs to another program.
-        VersionMismatch: The file has a different format version.
+        VersionMismatch: The file is from a newer release.
         IntegrityError: The file is corrupt. Any method may raise this.
         OSError: The disk is full. Any method may raise this.
     """
@@ -151,14 +154,8 @@ class LogStore:
             raise ConfigError(
                 f"{self._path} is another program's SQLite file; use a different path"
             )
-        mismatch = f"log {self._path} has format {file_format}, but this version reads {_FORMAT}"
         if file_format > _FORMAT:
-            raise VersionMismatch(f"{mismatch}: install a newer decentra")
-        if 0 < file_format < _FORMAT:
-            raise VersionMismatch(
-                f"{mismatch}: use the version that created the run, or pull the model with that "
-                "version and start a new run with 'decentra init NEW --model FOLDER'"
-            )
+            raise not_understood(f"log {self._path}", f"it has format {file_format}")
 
     def _check_integrity(self) -> None:
         if self._path.stat().st_size >= MAX_CHECKED_BYTES:

@@ -22,6 +22,7 @@ from decentra.errors import RejectedPayload
 from decentra.ids import Digest, FragmentId, digest_of
 from decentra.protocol import serialization
 from decentra.storage.files import BlobStore, Folder
+from decentra.storage.fragment_files import OptimizerIndex
 from decentra.storage.retention import max_checkpoints
 
 NUM_RECENT_STATES = 16  # Rolling back more rounds than this may reset the optimizer.
@@ -31,13 +32,6 @@ def max_states(manifest: Manifest) -> int:
     """Returns the maximum number of optimizer states that the host keeps per fragment."""
     # The 3 extra states are for the fragment's two checkpoints and for one uncommitted update.
     return NUM_RECENT_STATES + max_checkpoints(manifest) + 3
-
-
-@dataclass(frozen=True)
-class _StateIndex:
-    """The (weights digest, optimizer state digest) pairs of one fragment."""
-
-    states: tuple[tuple[Digest, Digest], ...]
 
 
 @dataclass(frozen=True)
@@ -56,7 +50,7 @@ class OptimizerStates:
         """Returns a map from weights digest to state digest, empty if the index is corrupt."""
         content = self.folder.read(_index_name(fragment)) or b""
         try:
-            return dict(serialization.from_bytes(_StateIndex, content).states)
+            return dict(serialization.from_bytes(OptimizerIndex, content).states)
         except RejectedPayload:
             return {}
 
@@ -85,7 +79,7 @@ class OptimizerStates:
         """
         old = self.index_of(fragment)
         new = {digest: old[digest] for digest in old if digest in needed} | {weights: state}
-        content = serialization.to_bytes(_StateIndex(tuple(new.items())))
+        content = serialization.to_bytes(OptimizerIndex(tuple(new.items())))
         self.folder.replace(_index_name(fragment), content)
         self.blobs.pin(*new.values(), instead_of=list(old.values()))
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from decentra.errors import IntegrityError, RejectedPayload, VersionMismatch
+from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log, serialization
 from decentra.protocol.messages import RestorePoint, RoundCheckpoint
@@ -22,7 +22,7 @@ from decentra.storage.files import Folder
 from decentra.storage.fragment_files import FragmentFiles
 
 STATE_FILE = "state"
-STATE_FORMAT = 2  # the format of version 0.2.0
+STATE_FORMAT = 2  # The same in runs of every format.
 MAX_STATE_BYTES = 1 << 27
 
 _FIRST_LINE = re.compile(rb"decentra state ([0-9]{1,9})\n")
@@ -111,7 +111,7 @@ def read_replica_state(folder: Folder) -> ReplicaState | None:
 
     Raises:
         IntegrityError: The file is corrupt.
-        VersionMismatch: The file has a different format version.
+        VersionMismatch: The file is intact, but this release does not understand it.
     """
     raw = folder.read(STATE_FILE)
     if raw is None:
@@ -119,14 +119,12 @@ def read_replica_state(folder: Folder) -> ReplicaState | None:
     first_line = _FIRST_LINE.match(raw)
     if first_line is None:
         raise _damaged("the format header is missing")
+    path = f"{folder.root}/{STATE_FILE}"
     if int(first_line[1]) != STATE_FORMAT:
-        raise VersionMismatch(
-            f"the file '{STATE_FILE}' in the state directory has format {int(first_line[1])}, but "
-            f"this version reads {STATE_FORMAT}. Use the version of decentra that wrote it"
-        )
+        raise serialization.not_understood(path, f"it has format {int(first_line[1])}")
     content = raw[first_line.end() :]
     try:
-        return serialization.from_bytes(ReplicaState, content, max_bytes=MAX_STATE_BYTES)
+        return serialization.from_index(ReplicaState, content, path, max_bytes=MAX_STATE_BYTES)
     except RejectedPayload as error:
         raise _damaged(error.detail) from None
 

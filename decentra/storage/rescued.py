@@ -3,7 +3,7 @@
 A host that is restored from an old backup is behind its peers, and the peers must revert to the
 host's older weights. To avoid losing the newer rounds, a peer first saves a "rescued copy" of its
 state directory. The user can export that copy with `decentra pull`, or continue the run from it
-with `decentra host --take-over`.
+with `decentra host --take-over`. The weights are also backed up if their state file is damaged.
 
 Checkpoint and update files (blobs) are hard-linked where possible. All I/O is blocking.
 """
@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from decentra.errors import RejectedPayload, is_disk_full
+from decentra.ids import digest_of
 from decentra.protocol import serialization
 from decentra.protocol.bounds import Count
 from decentra.protocol.lineage import CommitId
@@ -80,21 +81,39 @@ class RescuedCopies:
         Raises:
             OSError: The disk is full.
         """
+        draft = self._draft_with(f"{self.blob_folder}/{each}" for each in set(digests))
+        for name, content in (files | {_DESCRIPTION_FILE: serialization.to_bytes(copy)}).items():
+            Folder(draft).replace(name, content)
+        self.delete(copy)
+        draft.rename(self.root / copy.path)
+        sync_dir(draft.parent)
+
+    def set_aside(self, damaged_file: str) -> Path:
+        """Backs up a damaged file with all blobs, and returns the folder. Only users delete it.
+
+        Raises:
+            OSError: The disk is full.
+        """
+        digest = digest_of((self.root / damaged_file).read_bytes())
+        folder = self.root / RESCUED_DIR / f"damaged-{digest[:12]}"
+        if not folder.exists():
+            self._draft_with([damaged_file, self.blob_folder]).rename(folder)
+            sync_dir(folder.parent)
+        return folder
+
+    def _draft_with(self, names: Iterable[str]) -> Path:
+        """Returns a new folder with the run's files and these files or subdirectories."""
         draft = self.root / RESCUED_DIR / _DRAFT_DIR
         shutil.rmtree(draft, ignore_errors=True)
         create_private_dir(draft / self.blob_folder)
-        for name in (*self.run_files, *(f"{self.blob_folder}/{each}" for each in set(digests))):
+        for name in (*self.run_files, *names):
             # `shutil.copytree` would fail on a mounted share, where modes cannot be changed.
             for path in filter(Path.is_file, [self.root / name, *(self.root / name).rglob("*")]):
                 target = draft / path.relative_to(self.root)
                 create_private_dir(target.parent)
                 _link_or_copy(path, target)
         sync_dir(draft / self.blob_folder)
-        for name, content in (files | {_DESCRIPTION_FILE: serialization.to_bytes(copy)}).items():
-            Folder(draft).replace(name, content)
-        self.delete(copy)
-        draft.rename(self.root / copy.path)
-        sync_dir(draft.parent)
+        return draft
 
     def delete(self, copy: RescuedCopy) -> None:
         """Deletes a backup, if it exists."""

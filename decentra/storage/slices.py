@@ -85,13 +85,18 @@ def read_slice(folder: Folder, blobs: BlobStore, name: str) -> StoredSlice | Non
     file = folder.read(slice_file(name))
     if file is None:
         return None
-    checksum, _, content = file.partition(b"\n")
-    if checksum != digest_of(content).encode():
-        raise RejectedPayload("digest", "checksum mismatch")
-    stored = serialization.from_bytes(StoredSlice, content, max_bytes=len(content))
+    stored = parse_slice(file, slice_file(name))
     if any(blobs.read(delta.packet) is None for delta in stored.deltas):
         raise RejectedPayload("digest", "a packet is missing or corrupt")
     return stored
+
+
+def parse_slice(file: bytes, file_name: str) -> StoredSlice:
+    """Parses an index file. See `serialization.from_index` for the errors."""
+    checksum, _, content = file.partition(b"\n")
+    if checksum != digest_of(content).encode():
+        raise RejectedPayload("digest", "checksum mismatch")
+    return serialization.from_index(StoredSlice, content, file_name, max_bytes=len(content))
 
 
 def slice_file(name: str) -> str:

@@ -136,6 +136,9 @@ class MemoryCopies:
         blobs = {name: self.disk.files[name] for name in digests if name in self.disk.files}
         self.disk.copies[copy] = blobs | files
 
+    def set_aside(self, damaged_file: str) -> Path:
+        raise AssertionError(f"no simulated fault may damage the file '{damaged_file}'")
+
     def delete(self, copy: RescuedCopy) -> None:
         copies = self.disk.copies.items()
         self.disk.copies = {other: files for other, files in copies if other.path != copy.path}

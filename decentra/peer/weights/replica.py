@@ -27,7 +27,7 @@ from dataclasses import replace
 from typing import BinaryIO
 
 from decentra.deltas.fragments.vectors import FLOAT_BYTES
-from decentra.errors import IntegrityError, RejectedPayload
+from decentra.errors import IntegrityError
 from decentra.ids import Digest, FragmentId
 from decentra.peer.network.links import Links
 from decentra.peer.network.session import ServiceSession
@@ -437,19 +437,26 @@ class Replica:
         Args:
             is_cancelled: Called before each fragment is loaded. If it returns True, loading stops
                 and the replica is unusable.
+
+        Raises:
+            VersionMismatch: The state is intact, but this release does not understand it.
+            OSError: The state is damaged, and the disk is too full to back up the weights.
         """
         try:
             state = await self._ports.compute(read_replica_state, self._ports.disk)
             if state is not None:
                 await self._continue_from(state, is_cancelled)
-        except (RejectedPayload, IntegrityError) as error:
-            self._ports.events.emit("damaged-file", file=STATE_FILE, reason=str(error))
+        except IntegrityError as error:
+            # Without the state file, nothing protects the weights from garbage collection.
+            folder = await self._ports.compute(self._ports.rescued.set_aside, STATE_FILE)
+            reason = f"{error}. The files that it listed are kept in {folder} until you delete them"
+            self._ports.events.emit("damaged-file", file=STATE_FILE, reason=reason)
         self._work = None
         if not is_cancelled():
             await self.rescue.load()
 
     async def _continue_from(self, state: ReplicaState, is_cancelled: Callable[[], bool]) -> None:
-        self._view.signed_log.extend(state.entries)
+        self._view.signed_log.load(state.entries, f"{self._ports.disk.root}/{STATE_FILE}")
         await self.earlier_rounds.load(state)
         for num_done, files in enumerate(state.files):
             if is_cancelled():

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 
 import msgpack
 
+from decentra.config.formats import HOW_TO_UPGRADE
 from decentra.errors import ConfigError, InviteError
 from decentra.ids import RunId, is_digest
 from decentra.protocol.addresses import is_relayed, relays_in, split_relayed
@@ -178,7 +179,7 @@ def _explain_missing_invite(text: str) -> str:
     if other_prefix is not None:
         return (
             f"the invite has format {other_prefix.group(1)}, but expected format 2; "
-            "update decentra, or ask the organiser to, so that both have the same version"
+            f"{HOW_TO_UPGRADE}"
         )
     return (
         f"expected an invite that starts with {PREFIX!r}, got {text.strip()[:12]!r}; "

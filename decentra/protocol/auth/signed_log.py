@@ -25,13 +25,14 @@ from dataclasses import dataclass
 
 from decentra.config import Manifest
 from decentra.config.stages import StageSpec
-from decentra.errors import IntegrityError, LogForked, Refused
+from decentra.errors import IntegrityError, LogForked, Refused, RejectedPayload
 from decentra.ids import RunId, digest_of
 from decentra.protocol import log
 from decentra.protocol.auth.credentials import Certificate, TrustChain, purpose_of
 from decentra.protocol.auth.keys import SIGNATURE_BYTES, Keypair, is_signed
 from decentra.protocol.messages import LogPosition, Term
 from decentra.protocol.run_state import FragmentStates, RunState
+from decentra.protocol.serialization import not_understood
 from decentra.protocol.stages import STAGE_KIND
 
 LOG_KIND = "log"
@@ -138,6 +139,18 @@ class SignedLog:
         for verified in continuation.entries:
             self.append(verified)
         return continuation
+
+    def load(self, signed_entries: Sequence[bytes], name: str) -> Continuation:
+        """Like `extend`, for entries that were stored in the file `name`.
+
+        Raises:
+            IntegrityError: If the entries are damaged, forged or out of order.
+            VersionMismatch: If an entry has a valid signature, but cannot be parsed.
+        """
+        try:
+            return self.extend(signed_entries)
+        except RejectedPayload as error:
+            raise not_understood(name, error.detail) from None
 
     def verify(self, signed_entries: Sequence[bytes]) -> Continuation:
         """Verifies consecutive entries and returns the new entries, without modifying the log.

@@ -64,7 +64,9 @@ class Recovery:
         if not state.manifest.is_sync:
             return replace(rollback, weights=tuple(changed))
         number = state.round_of(dict(rollback.weights))
-        return None if number is None else replace(rollback, round=number, keeps_progress=False)
+        if number is None:
+            return None
+        return replace(rollback, round=number, restored_round=number, keeps_progress=False)
 
     def due_rollback(self, now: float) -> log.Rollback | None:
         """Returns a rollback of the fragments whose downloads have timed out, or None."""

@@ -47,7 +47,7 @@ from decentra.storage.files import BlobStore, Folder, blob_path
 from decentra.storage.fragment_files import FragmentFiles
 from decentra.storage.fragment_store import FragmentStore
 from decentra.storage.log_store import LogStore, entries_before
-from decentra.storage.replica_state import ReplicaState, read_replica_state
+from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replica_state
 from decentra.storage.round_history import RoundHistory, read_history
 from decentra.storage.stored_weights import newest_on_disk
 
@@ -213,7 +213,7 @@ def open_peer_folder(root: Path) -> Iterator[PeerFolderReader]:
     layout = unpack_layout(layout_file, manifest)
 
     signed_log = SignedLog(manifest, trust)
-    signed_log.extend(replica.entries)
+    signed_log.load(replica.entries, str(root / STATE_FILE))
     with _scratch_folder() as scratch:
         blob_folders = (root / peer_state.BLOBS_DIR, root / peer_state.FILES_DIR)
         files = _weights_on_disk(replica, signed_log, blob_folders, events)
@@ -248,7 +248,7 @@ def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> RoundHis
         with closing(LogStore(scratch / path.name)) as store:
             history = read_history(signed_log.state.manifest, store)
             first, tail = store.newest()
-            if signed_log.extend(tail).entries:
+            if signed_log.load(tail, str(path)).entries:
                 signed_log.keep_earlier(entries_before(store, first))
     except IntegrityError:
         raise IntegrityError(

@@ -14,7 +14,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from functools import partial
 from typing import Any
 
@@ -25,7 +25,7 @@ from decentra.data.held_out import HeldOutFilter, decode_held_out
 from decentra.data.normalize import DataRow
 from decentra.data.public import DOWNLOADING, DatasetReader, locate, locate_present, sample_ranges
 from decentra.data.report import RowReport
-from decentra.errors import ConfigError, DataError, DecentraError, IntegrityError
+from decentra.errors import ConfigError, DataError, DecentraError
 from decentra.hub.sanitiser import HELD_OUT_FILE
 from decentra.protocol.shards import ShardCursor
 from decentra.runs.chats import check_allows_chats
@@ -73,7 +73,7 @@ class PublicRows:
     Raises:
         ConfigError: If the run has no public dataset, or does not allow its chats.
         DataError: If a sampled row exceeds the model's context length and no `max_length` is set.
-        IntegrityError: If the run's held-out rows are missing or malformed.
+        IntegrityError: If the run's held-out rows are malformed.
     """
 
     def __init__(self, run: Run, overrides: Mapping[str, Any], location: str | None = None) -> None:
@@ -89,9 +89,7 @@ class PublicRows:
         self._folder = run.folder
         self._formats: Counter[PromptFormat] = Counter()
         self._longest_tokens = 0  # The length of the longest sampled row that is not plain text.
-        if HELD_OUT_FILE not in run.manifest.files:
-            raise IntegrityError("the run is missing its held-out rows; contact the organiser")
-        self._held_out_rows = decode_held_out((run.folder / HELD_OUT_FILE).read_bytes())
+        self._held_out_rows = self._read_held_out()
 
         report = RowReport()
         self.held_out = self._prepare_held_out(report)
@@ -220,6 +218,19 @@ class PublicRows:
         assert context_tokens is not None
         return min(max(window_tokens, LENGTH_MARGIN * self._longest_tokens), context_tokens)
 
+    def _read_held_out(self) -> list[DataRow]:
+        if HELD_OUT_FILE in self._manifest.files:
+            return decode_held_out((self._folder / HELD_OUT_FILE).read_bytes())
+        with self._open_first_dataset() as reader:  # A run of format 11 does not store them.
+            return self._read_all(reader, self._first_dataset.held_out_rows)
+
+    def _open_first_dataset(self) -> AbstractContextManager[DatasetReader | None]:
+        """Returns a reader on the first rank, and None on the others."""
+        if not self._ranks.is_first:
+            return nullcontext()
+        dataset = self._first_dataset
+        return closing(DatasetReader(dataset, locate(dataset, self._location)))
+
     def _prepare_held_out(self, report: RowReport) -> Any:
         held_out = self._prepare(self._held_out_rows, report)
         if report.num_left_out and self._ranks.is_first:
@@ -228,13 +239,8 @@ class PublicRows:
         return held_out
 
     def _find_sample(self, report: RowReport) -> Any:
-        dataset = self._first_dataset
-        with ExitStack() as stack:
-            reader = None
-            if self._ranks.is_first:
-                reader = DatasetReader(dataset, locate(dataset, self._location))
-                stack.callback(reader.close)
-            for numbers in sample_ranges(dataset):
+        with self._open_first_dataset() as reader:
+            for numbers in sample_ranges(self._first_dataset):
                 rows = self._read_all(reader, numbers)
                 sample = self._prepare(rows, report)
                 if sample is not None:

@@ -35,7 +35,7 @@ MALFORMED = {
     "empty": ("", "prefix 'decentra2_'"),
     "truncated": (VALID[:-9], "truncated or mistyped"),
     "mistyped": (VALID[:40] + TYPO + VALID[41:], "truncated or mistyped"),
-    "newer format": ("decentra7_" + VALID[10:], "update decentra"),
+    "newer format": ("decentra7_" + VALID[10:], "pip install"),
     "foreign character": (VALID[:30] + "!" + VALID[31:], "copy the whole invite"),
     "missing file": ("no/such/invite.txt", "no such file"),
     "half an invite": (VALID[60:], "the argument ("),
