@@ -23,6 +23,8 @@ jobs:
           - { os: macos-15, python: "3.13" }
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # tests/compatibility runs the previous release
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}

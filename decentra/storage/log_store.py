@@ -141,6 +141,8 @@ class LogStore:
         with self._db:
             self._db.execute("BEGIN EXCLUSIVE")
             self._check_format()
+            if self._scalar("PRAGMA user_version") == _FORMAT:
+                return
             for statement in _SCHEMA:
                 self._db.execute(statement)
             self._db.execute(f"PRAGMA application_id = {_APPLICATION_ID}")

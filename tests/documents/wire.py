@@ -37,6 +37,7 @@ from decentra.protocol.version import protocol_of
 from decentra.storage.contacts import Contact
 
 PROTO = Path(__file__).parents[2] / "proto"
+OMITTED_AT_DEFAULT = "x-omitted-at-default"
 
 # The classes that each file describes, by their tags.
 FILES: dict[str, dict[str, type]] = {
@@ -67,6 +68,12 @@ class WireSchema(GenerateJsonSchema):
 
     def dataclass_schema(self, schema: Any) -> dict[str, Any]:
         return super().dataclass_schema(schema) | {"description": cleandoc(schema["cls"].__doc__)}
+
+    def dataclass_field_schema(self, schema: Any) -> dict[str, Any]:
+        described = super().dataclass_field_schema(schema)
+        if schema.get("serialization_exclude_if"):
+            return described | {OMITTED_AT_DEFAULT: True}
+        return described
 
     def model_schema(self, schema: Any) -> dict[str, Any]:
         described = super().model_schema(schema)

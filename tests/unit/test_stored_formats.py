@@ -1,10 +1,10 @@
-"""A log, a manifest, packets and folders in the present format, which changes only on purpose.
+"""A log, a manifest, packets and folders of format 13, which are never regenerated.
 
 Tags and the names of fields are the format on disk and on the wire, so a rename changes it.
 
 The folders `run` and `peer` are from three rounds of a real peer on a linear layer. Their private
-keys were made for this example, and protect nothing. Until a format is released,
-`python -m tests.unit.test_stored_formats` writes its examples anew.
+keys were made for this example, and protect nothing. `tests/compatibility` has whole runs of each
+released format.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import get_args
 
 import pytest
@@ -43,10 +42,6 @@ DENSE = FragmentId("dense/0")
 ANNA = PeerId("anna")
 FRAGMENT = build_layout([("up.weight", (8, 128)), ("norm.weight", (8,))])[DENSE]
 STORED_CODECS = ("int8", "int4", "int2", "topk256")
-# Files that a process makes anew, or that describe the machine.
-LEFT_OUT = shutil.ignore_patterns(
-    "log", "*lock", "trainer.log", "port.json", "model*", "*.db-*", ".gitignore"
-)
 
 LIMIT = Magnitude(0.01, 0.02)
 RIGHTS = log.Rights("invite", is_personal=True)
@@ -180,19 +175,3 @@ def train_example(root: Path) -> tuple[str, str]:
                 optimizer.zero_grad()
         host.interrupt()
     return first_weights, weights_digest(model.state_dict())
-
-
-def write_examples() -> None:
-    (STORED / "log.txt").write_bytes(b"".join(line + b"\n" for line in log_lines()))
-    with TemporaryDirectory() as temporary:
-        root = Path(temporary)
-        Swarm.create(root / "run", torch.nn.Linear(16, 8), mode="sync", rounds=3, peers=1)
-        _, last_weights = train_example(root)
-        (STORED / "trained.txt").write_text(last_weights)
-        for name in ("run", "peer"):
-            shutil.rmtree(STORED / name)
-            shutil.copytree(root / name, STORED / name, ignore=LEFT_OUT)
-
-
-if __name__ == "__main__":
-    write_examples()

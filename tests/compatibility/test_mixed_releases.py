@@ -1,0 +1,71 @@
+"""Hosts and peers of the previous release and of this one take part in the same run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from decentra.errors import ExitCode
+from decentra.runs.run_dir import RunDir
+from tests.compatibility.releases import RELEASES, ReleaseCluster, has_commit
+from tests.support.command_line import repeat_option
+from tests.support.processes import MODES, TINY, LocalCluster, final_weights, read_log
+from tests.support.public_data import numbered_text, serve_files, write_parquet
+
+PREVIOUS = RELEASES[max(RELEASES)]
+DEADLINE_S = 150.0
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(500),
+    pytest.mark.skipif(not has_commit(PREVIOUS), reason="the clone lacks the previous release"),
+]
+
+
+@pytest.mark.parametrize("mode", ["async", pytest.param("sync", marks=pytest.mark.trial)])
+def test_the_host_is_upgraded_in_mid_run(mode: str, tmp_path: Path) -> None:
+    write_parquet(tmp_path / "data", [{"text": numbered_text(n, 200)} for n in range(2000)])
+    run = RunDir(tmp_path / "run")
+    with (
+        serve_files(tmp_path / "data") as server,
+        ReleaseCluster(tmp_path, PREVIOUS, tmp_path / "release") as old,
+        LocalCluster(tmp_path) as new,
+    ):
+        data = ("--dataset", server.url) if mode == "async" else ()
+        pace = ("rounds.min_interval_s=0.5",) if mode == "async" else ("stop.peers=2",)
+        old.run("init", run.root, *data, *repeat_option("--set", (*TINY, *MODES[mode], *pace)))
+        old_host = old.host(run, name="old-host").start()
+        invite = old.invite_of(old_host)
+        anna = old.peer("join", invite, "anna", *data).start()
+        ben = new.peer("join", invite, "ben", *data).start()
+        old.wait_for_rounds(old_host, 3, DEADLINE_S)
+        new.wait_for("both peers", lambda: len(new.status(invite)["contributed"]) == 2, DEADLINE_S)
+        old_host.interrupt()
+
+        new_host = new.host(run, name="new-host")
+        new.restart_host(new_host, run, invite)
+        if mode == "async":
+            new.run("stage", run.root, "--lr", "0.002")
+        new.wait_for_rounds(new_host, 3, DEADLINE_S)
+        new.wait_for_deltas(invite, "anna", "ben")
+        assert old.status(invite)["num_rounds"] >= 6
+        old.run("stop", run.root)
+        results = [peer.wait_for_success(DEADLINE_S) for peer in (anna, ben)]
+        new_host.interrupt()
+
+    weights = final_weights(read_log(run))
+    assert [result["weights"] for result in results] == [weights, weights]
+    assert run.manifest().format == max(RELEASES)
+
+
+def test_the_previous_release_is_told_to_upgrade_for_a_new_run(tmp_path: Path) -> None:
+    with (
+        ReleaseCluster(tmp_path, PREVIOUS, tmp_path / "release") as old,
+        LocalCluster(tmp_path) as new,
+    ):
+        invite = new.invite_of(new.host(new.init()).start())
+        status = old.command("status", "status", invite).start()
+        assert status.exit_code(DEADLINE_S) == ExitCode.VERSION
+    assert "a newer decentra" in status.err
+    assert "pip install" in status.err
