@@ -79,6 +79,8 @@ def with_credit(record: TrainingRecord, state: RunState) -> TrainingRecord:
     titles, *rows = record.table
     unlisted = sorted(tokens.keys() - {cells[0] for cells in rows})
     rows += [(name, *["-"] * (len(titles) - 1)) for name in unlisted]
+    if state.manifest.format < 13:  # Its log has no counts from before the host was upgraded.
+        return replace(record, table=[titles, *rows])
     table = [(*titles, f"merged {unit}")]
     table += [(*cells, f"{tokens.get(cells[0], 0):,}") for cells in rows]
     remark = f"The merged {unit} are totals over the whole run"
