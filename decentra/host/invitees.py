@@ -18,6 +18,7 @@ from decentra.host.orders import Organiser
 from decentra.protocol import log, roster, serialization, timing
 from decentra.protocol.auth.credentials import Token
 from decentra.runs.run_dir import RunDir
+from decentra.runtime.system import shell_command
 from decentra.storage.files import Folder
 
 if TYPE_CHECKING:
@@ -55,11 +56,12 @@ async def announce_invitees(
 
 
 def _describe_pending(run: RunDir, invitees: Sequence[log.Participant], error: Exception) -> str:
-    names = [invitee.name for invitee in invitees]
+    names = ", ".join(invitee.name for invitee in invitees)
+    start_command = shell_command("decentra", "host", run.root)
     problem = "is not responding" if isinstance(error, Unreachable) else f"refused ({error})"
     return (
-        f"The host {problem}. Once it runs in {run.root}, each round waits for {', '.join(names)}. "
-        "If the host is on another machine, repeat this command when it is reachable."
+        f"The host {problem}. Each round waits for {names} after the next start of: "
+        f"{start_command}\nIf the host is on another machine, invite again when it is reachable."
     )
 
 
