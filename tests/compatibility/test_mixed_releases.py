@@ -10,11 +10,15 @@ from decentra.errors import ExitCode
 from decentra.runs.run_dir import RunDir
 from tests.compatibility.releases import RELEASES, ReleaseCluster, has_commit
 from tests.support.command_line import repeat_option
-from tests.support.processes import MODES, TINY, LocalCluster, final_weights, read_log
+from tests.support.processes import TINY, LocalCluster, final_weights, read_log
 from tests.support.public_data import numbered_text, serve_files, write_parquet
 
 PREVIOUS = RELEASES[max(RELEASES)]
 DEADLINE_S = 150.0
+BUDGETS = {
+    "async": ("stop.rounds=100000", "rounds.min_interval_s=0.5", "rounds.straggler_timeout_s=8"),
+    "sync": ("mode=sync", "stop.epochs=100", "stop.rounds=2000", "stop.peers=2"),
+}
 
 pytestmark = [
     pytest.mark.slow,
@@ -33,8 +37,7 @@ def test_the_host_is_upgraded_in_mid_run(mode: str, tmp_path: Path) -> None:
         LocalCluster(tmp_path) as new,
     ):
         data = ("--dataset", server.url) if mode == "async" else ()
-        pace = ("rounds.min_interval_s=0.5",) if mode == "async" else ("stop.peers=2",)
-        old.run("init", run.root, *data, *repeat_option("--set", (*TINY, *MODES[mode], *pace)))
+        old.run("init", run.root, *data, *repeat_option("--set", (*TINY, *BUDGETS[mode])))
         old_host = old.host(run, name="old-host").start()
         invite = old.invite_of(old_host)
         anna = old.peer("join", invite, "anna", *data).start()
