@@ -28,7 +28,9 @@ from decentra.simulation.arms import (
 )
 from decentra.simulation.report import ARMS, EVERYBODY, Metrics, SimulationReport
 from decentra.simulation.swarm import CommonModel, Learner
+from decentra.swarm.allowances import Allowance, parse_allowances
 from decentra.swarm.counting import length_of
+from decentra.swarm.weight_copies import WeightCopyWatch
 
 
 def simulate(
@@ -48,6 +50,7 @@ def simulate(
     arms: Collection[str] = ARMS,
     num_seeds: int = 1,
     results: str | Path | None = None,
+    allow: Allowance | Collection[Allowance] = (),
 ) -> SimulationReport:
     """Compares federated training with centralised and local-only training, in one process.
 
@@ -77,15 +80,17 @@ def simulate(
         num_seeds: The number of seeds per arm. Each seed shuffles the data differently.
         results: A cache folder. Later calls reuse the results of finished arms. Use a new
             folder after changing the dataset contents, `optimizer`, `loss` or `evaluate`.
+        allow: The checks to switch off, as for `Swarm`.
 
     Returns:
         The simulation report. Print it to see the results as tables.
 
     Raises:
-        ConfigError: If the run has no fixed number of rounds, or the model or data do not match
-            the run.
+        ConfigError: If the run has no fixed number of rounds, if the model or data do not match
+            the run, or if a real peer would reject the optimizer or the training.
         TrainingError: If training diverges.
     """
+    allowed = parse_allowances(allow)
     run_dir = RunDir(Path(run))
     manifest = run_dir.manifest()
     check_budget(manifest)
@@ -110,13 +115,17 @@ def simulate(
         )
         batches = chain.from_iterable(repeat(loader))
         inner_optimizer = optimizer(model.parameters())
+        watched = {} if "weight_copies" in allowed else common.tensors.roles.shared
+        copies = WeightCopyWatch(watched, [inner_optimizer])
 
         def step(_number: int) -> float:
             model.train()
             model.zero_grad()
             batch_loss = loss(model, next(batches))
             torch.autograd.backward(batch_loss)
+            copies.before_step()
             inner_optimizer.step()
+            copies.after_step()
             return batch_loss.item()
 
         return Learner(step, count_steps(manifest, len(peers), math.ceil(num_epochs * len(loader))))
@@ -137,6 +146,7 @@ def simulate(
         return metrics | {EVERYBODY: evaluate_on(ConcatDataset(test.values()))}
 
     common = CommonModel(model, run_dir.layout(manifest), parameters)
+    common.tensors.allows_unshared_changes = "unshared_changes" in allowed
     experiment = Experiment(
         manifest=manifest,
         model=common,

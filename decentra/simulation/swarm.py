@@ -356,7 +356,7 @@ class SimulatedSwarm:
         """
         self.num_rounds += 1
         self.costs.training_s += max(map(self._train, self._peers))
-        self._model.tensors.warn_of_unshared_changes()
+        self._model.tensors.check_unshared()
         self._previous_weights = dict(self.weights)
         sent_bytes = dict.fromkeys(self._peers, 0)
         update_bytes = 0

@@ -2,117 +2,68 @@
 
 This module supports `Swarm.batches`. A synchronous run divides each peer's steps among its rounds.
 After a restart or a rollback, the peer must therefore continue at a specific batch. A pass is one
-iteration over a loader, usually an epoch.
-
-Resuming requires a reproducible data order, so the sampler is seeded. The loop's other random
-number generators are never seeded or restored. With differential privacy, reseeding them would
-repeat the same noise, and an attacker could cancel it by subtracting two deltas.
+iteration over a loader, usually an epoch. `order` makes each pass reproducible.
 """
 
 from __future__ import annotations
 
+import threading
 import warnings
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice
-from typing import Any, TypeVar
-
-import torch
-from torch.utils.data import DataLoader
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any
 
 from decentra.errors import ConfigError, TrainingError
-from decentra.swarm.counting import length_of
+from decentra.swarm.allowances import how_to_allow
+from decentra.swarm.counting import TokenCounter, length_of
+from decentra.swarm.order import begin_epoch, find_sampler, without_progress_bars
+from decentra.swarm.positions import OrderFile
 
-Item = TypeVar("Item")
-
-NUM_SEEDS = 1 << 64  # the number of seeds that torch accepts
 # `StepWatch` reports a loop that consumes this many extra batches without a step. The value
 # exceeds typical gradient accumulation, but a warm-up phase without steps may be longer.
 MAX_BATCHES_PER_STEP = 2048
 # A wrong `batches_per_step` is reported only if this many consecutive steps consume the same
 # number of batches. A single step may consume extra batches because of an fp16 overflow.
 NUM_COMPARED_STEPS = 4
+# A loop that takes more batches than this before it first calls the model has a warm-up phase.
+MAX_PREFETCHED_BATCHES = 64
 NO_STEP_ADVICE = (
     "If gradients overflow in fp16, train in bf16 or fp32. Otherwise pass the optimizer to Swarm, "
     "or call swarm.step()"
 )
 
 
-def sampler_owner(loader: object) -> Any:
-    """Returns the innermost batch sampler of a `DataLoader`, or the loader if it has none.
-
-    The `sampler` attribute of the returned object determines the order of the examples.
-    """
-    owner: Any = loader
-    while getattr(owner, "batch_sampler", None) is not None:  # accelerate nests them
-        owner = owner.batch_sampler
-    return owner
-
-
-def takes_generator(sampler: object) -> bool:
-    """Returns whether a sampler shuffles with a `generator` attribute, like torch's samplers."""
-    return isinstance(getattr(sampler, "generator", False), torch.Generator | None)
-
-
-def begin_epoch(
-    items: Iterable[Item], sampler: Any, epoch: int, seed: int | None
-) -> Iterator[Item]:
-    """Returns an iterator over a loader or sampler, in an order determined by the epoch and seed.
-
-    Args:
-        items: The loader, or the sampler itself.
-        sampler: The sampler. If it shuffles and has no `set_epoch`, its generator is temporarily
-            replaced with a seeded one.
-        epoch: The zero-based epoch.
-        seed: The base seed of the temporary generator. If None, the generator is not replaced.
-    """
-    for part in (items, sampler):
-        if hasattr(part, "set_epoch"):
-            part.set_epoch(epoch)
-    if seed is None or hasattr(sampler, "set_epoch") or not takes_generator(sampler):
-        return iter(items)
-    own_generator = sampler.generator
-    sampler.generator = torch.Generator().manual_seed((seed + epoch) % NUM_SEEDS)
-    try:
-        iterator = iter(items)
-        first_items = list(islice(iterator, 1))  # samplers shuffle lazily, on the first item
-    finally:
-        sampler.generator = own_generator
-    return chain(first_items, iterator)
-
-
-def shuffling_seed(loader: object, peer_seed: int, rank: int) -> int:
-    """Returns the shuffling seed: the loader's own generator seed, or one based on `peer_seed`."""
-    owner = sampler_owner(loader)
-    is_split_among_ranks = hasattr(getattr(loader, "batch_sampler", None), "batch_sampler")
-    if is_split_among_ranks:
-        return peer_seed
-    generator = getattr(getattr(owner, "sampler", None), "generator", None)
-    if isinstance(generator, torch.Generator):
-        return generator.initial_seed()
-    return hash((peer_seed, rank))
-
-
 class BatchCursor:
     """A position in a loop's sequence of passes over the data. Each pass may use another loader.
 
+    Args:
+        first_epoch: The epoch number that the loader is given for the first pass.
+
     Attributes:
+        data: The current loader, without its progress bar.
         epoch: The number of passes before the current one.
         num_earlier: The total number of batches in the earlier passes.
         index: The position in batches, relative to the start of the current pass. It may lie beyond
             the end of that pass.
         step_offset: The peer's step in the run minus its local step count, when the position was
             set. If the offset changes, for example in a rollback, the caller must seek again.
+        orders: Records the order of each pass in a sync run, and restores it after a restart.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, first_epoch: int = 0) -> None:
+        self.data: Iterable[Any] = ()
         self.epoch = 0
         self.num_earlier = 0
         self.index = 0
         self.step_offset = 0
+        self.orders: OrderFile | None = None
+        self._first_epoch = first_epoch
         self._loader: Iterable[Any] = ()
         self._num_loaders = 0
         self._num_read = 0  # batches read in the current pass
+        self._has_moved = False  # by `seek`, since the last batch
+        self._reordered: list[Any] | None = None  # the current pass, if `orders` has restored it
 
     @property
     def position(self) -> int:
@@ -120,25 +71,29 @@ class BatchCursor:
         return self.num_earlier + self.index
 
     @property
+    def next_epoch(self) -> int:
+        """The epoch number of the first pass that has not begun."""
+        return self._first_epoch + self.epoch + bool(self._num_read)
+
+    @property
     def pass_batches(self) -> int | None:
         """The batches per pass, or None if the loader has no length and no pass has ended yet."""
         return length_of(self._loader) or (self.num_earlier // self.epoch if self.epoch else None)
 
+    @property
+    def is_inside_pass(self) -> bool:
+        """Whether the current pass has begun, and is not known to be complete."""
+        return self._num_read not in (0, length_of(self._loader))
+
     def open(self, loader: Iterable[Any]) -> None:
         """Sets the loader. A new pass starts if the loader has changed or has been read fully."""
-        is_same = loader is self._loader
-        is_complete = self._num_read == length_of(self._loader)
-        if self._num_read and not (is_same or is_complete):
-            warnings.warn(
-                f"the previous loader was interrupted after {self._num_read} batches, so a "
-                "restart would resume at the wrong batch. Instead of ending an epoch early, pass "
-                "swarm.batches a loader with only the batches that the loop uses",
-                stacklevel=4,
-            )
-        if self._num_read and (not is_same or is_complete):
+        data = without_progress_bars(loader)
+        is_same = data is self.data
+        if self._num_read and not (is_same and self.is_inside_pass):
             self._end_pass()
         self._num_loaders += not is_same
         self._loader = loader
+        self.data = data
 
     def seek(self, num_batches: int) -> None:
         """Sets the position to `num_batches`, relative to the start of the first pass.
@@ -148,25 +103,35 @@ class BatchCursor:
         """
         is_in_earlier_pass = num_batches < self.num_earlier
         is_read = num_batches < self.num_earlier + self._num_read
-        is_consumed = is_read and isinstance(self._loader, Iterator)
+        is_consumed = is_read and isinstance(self.data, Iterator)
         if is_consumed or (is_in_earlier_pass and self._num_loaders > 1):
             raise ConfigError(
                 f"the run was rolled back to this peer's batch {num_batches}, but a loop over "
                 "several loaders or an iterator cannot rewind: restart the script to resume at "
                 "that batch"
             )
-        if not isinstance(self._loader, DataLoader | Sequence):
-            warnings.warn(
-                f"this peer resumes at batch {num_batches} of a {type(self._loader).__name__}. If "
-                "its order differs after a restart, some examples are never trained on. Pass the "
-                "DataLoader itself to swarm.batches, and wrap the returned iterator instead",
-                stacklevel=6,
-            )
         if is_in_earlier_pass:
             length = self.num_earlier // self.epoch
             self.epoch = num_batches // length
             self.num_earlier = self.epoch * length
         self.index = num_batches - self.num_earlier
+        self._has_moved = True
+
+    def skip_to(self, num_batches: int) -> None:
+        """Treats the current loader as read up to a position, unless it is already past it."""
+        num_read = num_batches - self.num_earlier
+        if num_read <= self._num_read:
+            return
+        position = max(self.position, num_batches)
+        if isinstance(self.data, Iterator):
+            deque(islice(self.data, num_read - self._num_read), maxlen=0)
+        elif length := length_of(self._loader):
+            num_passes = (num_read - 1) // length
+            self.epoch += num_passes
+            self.num_earlier += num_passes * length
+        self._num_read = num_batches - self.num_earlier
+        self.index = position - self.num_earlier
+        self._has_moved = True
 
     def rest_of_pass(self, seed: int | None) -> Iterator[Any]:
         """Yields the remaining batches of the current pass, advancing the position.
@@ -175,13 +140,17 @@ class BatchCursor:
         """
         length = length_of(self._loader)
         batches: Iterable[Any] = ()
-        if isinstance(self._loader, Iterator):
+        if isinstance(self.data, Iterator):
             batches = self._loader
         elif length and self.index >= length:
             self._num_read = length
         else:
-            sampler = getattr(sampler_owner(self._loader), "sampler", None)
-            batches = begin_epoch(self._loader, sampler, self.epoch, seed)
+            if self.orders is not None and (self._has_moved or not self.index):
+                self._reordered = self.orders.restore(self.data, self.num_earlier, self.index)
+            self._has_moved = False
+            epoch = self._first_epoch + self.epoch
+            loader = self._reordered or self._loader
+            batches = begin_epoch(loader, find_sampler(self.data), epoch, seed)
             self._num_read = 0
         for batch in batches:
             self._num_read += 1
@@ -195,6 +164,50 @@ class BatchCursor:
         self.num_earlier += self._num_read
         self.index -= self._num_read
         self._num_read = 0
+        self._reordered = None
+
+
+class PrefetchWatch:
+    """Detects a loop that reads ahead of its first step, and would lose those batches in a restart.
+
+    Args:
+        hook: The model's forward hook, which shows when the loop first uses a batch.
+    """
+
+    def __init__(self, hook: TokenCounter) -> None:
+        self._hook = hook
+        self._num_taken = 0
+        self._num_early = 0  # batches taken before the model was called
+        self._thread = 0
+
+    def note_batch(self) -> None:
+        """Records that the calling thread has taken a batch."""
+        if not self._num_taken:
+            self._hook.was_called = False
+        self._num_taken += 1
+        self._num_early += not self._hook.was_called
+        self._thread = threading.get_ident()
+
+    def check_first_step(self, batches_per_step: int, *, is_exhausted: bool) -> None:
+        """Raises ConfigError if the loop has taken batches that this step cannot have used.
+
+        Args:
+            batches_per_step: The declared number of batches per step.
+            is_exhausted: Whether the loop has already taken all batches of its loader.
+        """
+        if not (self._num_taken and self._hook.was_called):
+            return
+        num_extra = self._num_taken - batches_per_step
+        is_ahead = 0 < num_extra < self._num_early
+        is_warm_up = num_extra > MAX_PREFETCHED_BATCHES and not is_exhausted
+        if (is_ahead and not is_warm_up) or self._thread != threading.get_ident():
+            raise ConfigError(
+                "the loop takes batches from swarm.batches ahead of its steps, so a restart would "
+                "skip them. Prefetch inside the loader, as with DataLoader(num_workers=2), and "
+                "iterate over swarm.batches directly. If a step uses several batches, pass "
+                "batches_per_step. If the loop discards its first batches on purpose, use "
+                f"{how_to_allow('any_order')}"
+            )
 
 
 class StepWatch:
@@ -211,8 +224,12 @@ class StepWatch:
         self.num_pending = num_pending
         self._recent_counts: deque[int] = deque(maxlen=NUM_COMPARED_STEPS)
 
-    def end_step(self, *, is_sync: bool) -> None:
-        """Resets `num_pending`, and warns if the step did not consume the declared batches."""
+    def end_step(self, *, is_sync: bool, is_position_computed: bool) -> None:
+        """Resets `num_pending`, and warns if the step did not consume the declared batches.
+
+        Raises:
+            ConfigError: The declared number is wrong, and the position was computed from it.
+        """
         counts = self._recent_counts
         counts.append(self.num_pending)
         self.num_pending = 0
@@ -225,11 +242,13 @@ class StepWatch:
                 stacklevel=2,
             )
         elif is_sync and is_steady and counts[-1] != self.batches_per_step:
-            warnings.warn(
+            message = (
                 f"this loop consumes {counts[-1]} batches per step. To resume at the right batch "
-                f"after missed rounds, use swarm.batches(..., batches_per_step={counts[-1]})",
-                stacklevel=2,
+                f"after missed rounds, use swarm.batches(..., batches_per_step={counts[-1]})"
             )
+            if is_position_computed:
+                raise ConfigError(message)
+            warnings.warn(message, stacklevel=2)
 
     def check_progress(self, pass_batches: int | None) -> None:
         """Raises TrainingError if the loop keeps consuming batches without taking a step.

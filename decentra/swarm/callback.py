@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Literal
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentra.errors import ConfigError
-from decentra.swarm.batches import sampler_owner
 from decentra.swarm.counting import length_of
+from decentra.swarm.order import sampler_owner
 from decentra.swarm.resuming import resume_rows, resume_schedule, steps_per_epoch
 from decentra.swarm.swarm import DEFAULT_STOP_REASON
 from decentra.swarm.trainer_swarm import TrainerSwarm
@@ -143,10 +143,10 @@ class SwarmCallback(TrainerCallback):
             step = self._first_step % state.max_steps  # `decentra resume` repeats the schedule
             try:
                 resume_rows(step, args, state, loader, self.swarm.seed)
+                resume_schedule(step, state, kwargs["lr_scheduler"])
             except ConfigError:
                 self.swarm.leave()
                 raise
-            resume_schedule(step, state, kwargs["lr_scheduler"])
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

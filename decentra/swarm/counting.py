@@ -27,12 +27,18 @@ class TokenCounter:
     with gradients disabled are ignored.
 
     The hook holds no references to other objects, because it may be copied along with the model.
+
+    Attributes:
+        num_tokens: The count since it was last reset.
+        was_called: Whether the model has been called since this flag was last cleared.
     """
 
     def __init__(self) -> None:
         self.num_tokens = 0
+        self.was_called = False
 
     def __call__(self, _model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.was_called = True
         if not torch.is_grad_enabled():
             return
         positional_batch = next((arg for arg in args if isinstance(arg, Mapping)), {})

@@ -20,13 +20,16 @@ from torch import nn
 from torch.optim import LBFGS, Optimizer
 
 from decentra.deltas.fragments.layout import Layout, Transfer
+from decentra.errors import ConfigError
 from decentra.ids import FragmentId
 from decentra.ipc.model_check import ModelDescription, describe_tensors
-from decentra.models.sharing.layer_settings import settings_of_layers, warn_of_other_layers
+from decentra.models.sharing.layer_settings import describe_differences, settings_of_layers
 from decentra.models.sharing.roles import Roles
 from decentra.models.sharing.shared import SharedModel
 from decentra.runtime.ranks import Ranks
+from decentra.swarm.allowances import Allowance, how_to_allow
 from decentra.swarm.tensors import RunTensors
+from decentra.swarm.weight_copies import WeightCopyWatch
 from decentra.swarm.writes import WriteWatch
 
 
@@ -37,17 +40,30 @@ class TrainerModel(SharedModel):
         model: The user's model.
         roles: The tensor roles (shared, frozen or personal) derived from the local model.
         optimizers: The optimizers that were passed to `Swarm`.
+        wrappers: Other optimizers that wrap these, and may also keep a copy of the weights.
+        allowed: The checks that the user has switched off.
         is_private: Whether the training loop uses differential privacy.
 
     Attributes:
         writes: Detects `load_state_dict` calls and writes between steps. Active after `join`.
+        copies: Detects an optimizer that computes the weights from its own copy.
     """
 
     def __init__(
-        self, model: nn.Module, roles: Roles, optimizers: Sequence[Optimizer], *, is_private: bool
+        self,
+        model: nn.Module,
+        roles: Roles,
+        optimizers: Sequence[Optimizer],
+        *,
+        wrappers: Sequence[Optimizer],
+        allowed: Collection[Allowance],
+        is_private: bool,
     ) -> None:
         super().__init__(model, roles.shared, optimizers)
         self.writes = WriteWatch({})
+        watched = {} if "weight_copies" in allowed else roles.shared
+        self.copies = WeightCopyWatch(watched, [*optimizers, *wrappers])
+        self._allowed = allowed
         self._roles = roles
         self._is_private = is_private
         self._tensors: RunTensors | None = None
@@ -75,17 +91,22 @@ class TrainerModel(SharedModel):
         return self._description
 
     def join(self, layout: Layout, ranks: Ranks) -> None:
-        """Applies the run's tensor roles. Does nothing if called again after a sidecar restart."""
+        """Applies the run's tensor roles. Does nothing if called again after a sidecar restart.
+
+        Raises:
+            ConfigError: The model would compute other outputs than the run's from equal weights.
+        """
         if self._tensors is not None:
             return
         self._tensors = RunTensors(self.model, self._roles, layout, is_private=self._is_private)
+        self._tensors.allows_unshared_changes = "unshared_changes" in self._allowed
         self.shared = self._tensors.shared
         self.writes = WriteWatch(self._tensors.roles.shared)
+        if "different_layers" not in self._allowed:
+            self._check_layers(layout)
+            self._tensors.check_unsaved_buffers()
         if ranks.is_first:
             self._tensors.announce_buffers()
-            self._tensors.warn_of_unsaved_buffers()
-            personal = [entry.tensor for entry in self._tensors.roles.personal.values()]
-            warn_of_other_layers(settings_of_layers(self.model, personal), layout.meaning)
         self._tensors.compare_stored(ranks)
 
     def load_stored(self, path: Path, ranks: Ranks) -> None:
@@ -100,22 +121,36 @@ class TrainerModel(SharedModel):
         """Checks that the shared tensors can be exchanged, and then performs the transfers.
 
         Raises:
-            ConfigError: A shared tensor cannot be averaged safely, or `load_state_dict` has
-                overwritten shared parameters. Nothing is transferred in that case.
+            ConfigError: A shared tensor cannot be averaged safely, training has changed an unshared
+                tensor, or `load_state_dict` has overwritten shared parameters. Nothing is
+                transferred in that case.
         """
         if not transfers:
             return
         self.tensors.check_shared()
         if "snapshot" in transfers.values():
             self.writes.check_loads()
-            self.tensors.warn_of_unshared_changes()
+            self.tensors.check_unshared()
+        is_update = not {"shift", "load"}.isdisjoint(transfers.values())
+        if is_update:
+            self.copies.before_update()
         self._transfer_all(transfers, ranks)
-        if not {"shift", "load"}.isdisjoint(transfers.values()):
+        if is_update:
+            self.copies.after_update()
             self._forget_curvature()
 
     def end_evaluation(self, fragments: Collection[FragmentId], ranks: Ranks) -> None:
         """Swaps the local weights back in, without checking for writes during the evaluation."""
         self._transfer_all(dict.fromkeys(fragments, "swap"), ranks)
+
+    def _check_layers(self, layout: Layout) -> None:
+        personal = [entry.tensor for entry in self.tensors.roles.personal.values()]
+        if listed := describe_differences(settings_of_layers(self.model, personal), layout.meaning):
+            raise ConfigError(
+                f"your model's layers differ from the run's: {listed}. Your model would compute "
+                "different outputs from the same weights. Build it with the organiser's settings. "
+                f"If the difference is intended, use {how_to_allow('different_layers')}"
+            )
 
     def _forget_curvature(self) -> None:
         """Clears the history of any L-BFGS optimizer.

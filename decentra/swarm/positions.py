@@ -8,15 +8,22 @@ computed: warm-up phases and fp16 overflows consume batches without making a ste
 
 from __future__ import annotations
 
+import math
 import os
-import warnings
+from itertools import takewhile
 from pathlib import Path
+from typing import Any
 
+from decentra.config import manifest_from_bytes
 from decentra.errors import ConfigError
-from decentra.runs.peer_state import POSITIONS_DIR
+from decentra.runs.peer_state import MANIFEST_FILE, POSITIONS_DIR
 from decentra.runtime.ranks import Ranks
+from decentra.swarm import fingerprints
+from decentra.swarm.allowances import how_to_allow
+from decentra.swarm.fingerprints import IN_MEMORY_TYPES, RECORD_BYTES
 
 ENTRY_BYTES = 8
+FIRST_FORMAT_WITH_POSITIONS = 13
 
 
 class PositionFile:
@@ -52,6 +59,91 @@ class PositionFile:
         return int.from_bytes(self._ranks.broadcast_bytes(entry)) or None
 
 
+class OrderFile:
+    """A file that stores, at each position, a fingerprint of the in-memory data that was there.
+
+    Each rank has its own file. A rank on a machine without the state directory records nothing.
+
+    Args:
+        state_dir: The peer's state directory.
+        name: The name of the corresponding `PositionFile`.
+        rank: This process's rank.
+        allows_any_order: Whether to continue if an earlier order cannot be restored.
+    """
+
+    def __init__(self, state_dir: Path, name: str, rank: int, *, allows_any_order: bool) -> None:
+        self._state_dir = state_dir
+        self._path = state_dir / POSITIONS_DIR / f"{name}.order-of-rank-{rank}"
+        self._allows_any_order = allows_any_order
+
+    def restore(self, loader: object, start: int, num_consumed: int) -> list[Any] | None:
+        """Compares a pass with its earlier record, and records it.
+
+        Data that has nothing in common with the record was generated anew, and is accepted.
+
+        Args:
+            loader: The loader of the pass.
+            start: The position of the first batch of the pass.
+            num_consumed: The number of its batches that earlier steps have consumed.
+
+        Returns:
+            The loader's batches, beginning with the consumed ones, or None to keep its own order.
+
+        Raises:
+            ConfigError: The examples were shuffled differently, and the order cannot be restored.
+        """
+        groups = fingerprints.groups_in_memory(loader) if self._state_dir.is_dir() else ()
+        if not groups:
+            return None
+        self._path.parent.mkdir(exist_ok=True)
+        self._path.touch()
+        records = fingerprints.make_records(groups)
+        earlier = self._read(start, min(num_consumed, len(records)))
+        order = None
+        if records[: len(earlier)] != earlier:
+            if isinstance(loader, IN_MEMORY_TYPES):
+                order = fingerprints.find_order(records, earlier)
+            if order is not None:
+                records = [records[index] for index in order]
+            elif not self._allows_any_order and fingerprints.has_earlier_rows(groups, earlier):
+                raise ConfigError(
+                    "the script has shuffled, split or changed its data differently than before "
+                    f"the restart, so skipping {num_consumed} batches would skip examples that "
+                    "were not trained on. Restore the earlier data, or accept this for one epoch "
+                    f"with {how_to_allow('any_order')}. To prevent it, shuffle with "
+                    "DataLoader(shuffle=True), and use a fixed seed for anything else"
+                )
+        with self._path.open("r+b") as file:
+            file.seek(start * RECORD_BYTES)
+            file.write(b"".join(records))
+        return None if order is None else [groups[index] for index in order]
+
+    def _read(self, start: int, count: int) -> list[bytes]:
+        """Returns up to `count` records, ending at the first position that has none."""
+        with self._path.open("rb") as file:
+            file.seek(start * RECORD_BYTES)
+            return list(takewhile(any, (file.read(RECORD_BYTES) for _ in range(count))))
+
+
+def predates_positions(state_dir: Path, ranks: Ranks) -> bool:
+    """Returns whether the run was created by a release that recorded no positions."""
+    content = (state_dir / MANIFEST_FILE).read_bytes() if ranks.is_first else b""
+    return manifest_from_bytes(ranks.broadcast_bytes(content)).format < FIRST_FORMAT_WITH_POSITIONS
+
+
+def inferred_position(step: int, epoch_batches: int, batches_per_step: int, total: int) -> int:
+    """Computes the number of batches before a step by the rule of format 11.
+
+    The loop takes a step on the remainder of each epoch, or else drops it, if `total` steps are
+    then a whole number of epochs. Otherwise, it completes that step in the next epoch.
+    """
+    exact_steps = epoch_batches / batches_per_step
+    for steps_per_epoch in (math.ceil(exact_steps), math.floor(exact_steps)):
+        if steps_per_epoch and total % steps_per_epoch == 0:
+            return declared_position(step, epoch_batches, batches_per_step, steps_per_epoch)
+    return step * batches_per_step
+
+
 def declared_position(
     step: int, epoch_batches: int | None, batches_per_step: int, steps_per_epoch: int | None
 ) -> int:
@@ -66,17 +158,11 @@ def declared_position(
     if epoch_batches and steps_per_epoch:
         num_epochs, num_steps = divmod(step, steps_per_epoch)
         return num_epochs * epoch_batches + num_steps * batches_per_step
-    problem = f"the run resumes at this peer's step {step}, but no data position is saved for it"
-    if epoch_batches is None and batches_per_step > 1:
-        warnings.warn(
-            f"{problem}. The computed position is correct only if each epoch has a multiple of "
-            f"{batches_per_step} batches",
-            stacklevel=6,
-        )
     full_steps, remainder = divmod(epoch_batches or 0, batches_per_step)
     if remainder and step > full_steps:
         raise ConfigError(
-            f"{problem}. Use swarm.batches(..., steps_per_epoch={full_steps + 1}) if the loop "
+            f"the run resumes at this peer's step {step}, but no data position is saved for it. "
+            f"Use swarm.batches(..., steps_per_epoch={full_steps + 1}) if the loop "
             f"steps on the last {remainder} batches of an epoch, or steps_per_epoch={full_steps} "
             "if it drops them. If it accumulates across epochs, call swarm.batches once, with "
             "num_steps"

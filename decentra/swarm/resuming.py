@@ -14,12 +14,12 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 from torch.utils.data import IterableDataset, Sampler, SequentialSampler
 from transformers import TrainerState, TrainingArguments
 
 from decentra.errors import ConfigError
-from decentra.swarm.batches import begin_epoch, sampler_owner, takes_generator
+from decentra.swarm.order import begin_epoch, sampler_owner, takes_generator
 
 
 class ResumedSampler(Sampler[int]):
@@ -88,25 +88,42 @@ def resume_rows(
 
 
 def resume_schedule(step: int, state: TrainerState, scheduler: object) -> None:
-    """Sets a `Trainer`'s `global_step` and learning rate to their values after `step` steps."""
+    """Sets a `Trainer`'s `global_step` and learning rate to their values after `step` steps.
+
+    A scheduler that follows a metric instead of the step number is not modified.
+
+    Raises:
+        ConfigError: The scheduler is past that step, and cannot be rewound.
+    """
     if step == state.global_step:
         return
+    num_made = state.global_step
     state.global_step = step
-    if not isinstance(scheduler, LambdaLR):
-        warnings.warn(
-            f"this peer resumes at step {step}, but its {type(scheduler).__name__} cannot be "
-            "moved to that step: only LambdaLR schedulers are adjusted automatically",
-            stacklevel=2,
-        )
-        return
-    scheduler.last_epoch = step
-    for group, factor in zip(scheduler.optimizer.param_groups, scheduler.lr_lambdas, strict=True):
-        group["lr"] = factor(step) * group["initial_lr"]
+    if isinstance(scheduler, LambdaLR):
+        scheduler.last_epoch = step
+        groups = scheduler.optimizer.param_groups
+        for group, factor in zip(groups, scheduler.lr_lambdas, strict=True):
+            group["lr"] = factor(step) * group["initial_lr"]
+    elif isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
+        _step_to(step, scheduler, num_made)
 
 
 def steps_per_epoch(args: TrainingArguments, loader: Any) -> int:
     """Returns a `Trainer`'s number of optimizer steps per epoch. The loader must have a length."""
     return math.ceil(len(loader) / args.gradient_accumulation_steps)
+
+
+def _step_to(step: int, scheduler: LRScheduler, num_made: int) -> None:
+    num_made = getattr(scheduler, "last_epoch", num_made)
+    if step < num_made:
+        raise ConfigError(
+            f"the run resumes at this peer's step {step}, but its {type(scheduler).__name__} is at "
+            f"step {num_made} and cannot be rewound. Restart the script, and call trainer.train() "
+            "without resume_from_checkpoint"
+        )
+    with warnings.catch_warnings(action="ignore"):  # torch expects optimizer steps in between
+        for _ in range(step - num_made):
+            scheduler.step()
 
 
 def _has_repeatable_order(loader: Any) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -31,16 +31,23 @@ from decentra.models.optimizer import has_overflowed
 from decentra.models.sharing.roles import Personal, assign_roles
 from decentra.models.sharing.sharding import is_sharded
 from decentra.runtime import activity
-from decentra.swarm.batches import BatchCursor, StepWatch, shuffling_seed
+from decentra.swarm.allowances import Allowance, how_to_allow, parse_allowances
+from decentra.swarm.batches import BatchCursor, PrefetchWatch, StepWatch
 from decentra.swarm.counting import StepCounter, length_of
 from decentra.swarm.evaluation import HeldOutLosses
 from decentra.swarm.figures import PeerFigures
 from decentra.swarm.hooks import hidden_hooks
 from decentra.swarm.model import TrainerModel
 from decentra.swarm.optimizers import calling_after_steps, unwrap_optimizer
-from decentra.swarm.positions import PositionFile, declared_position
+from decentra.swarm.order import check_reproducible, shuffling_seed, without_progress_bars
+from decentra.swarm.positions import (
+    OrderFile,
+    PositionFile,
+    declared_position,
+    inferred_position,
+    predates_positions,
+)
 from decentra.swarm.session import SidecarSession
-from decentra.swarm.weight_copies import WeightCopyWatch
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -65,11 +72,15 @@ EPOCHS_ADVICE = (
     "even after loading a checkpoint: for epoch in range(EPOCHS)"
 )
 UNCHECKED_OPTIMIZER = (
-    "no optimizer was passed to Swarm, so it cannot check whether yours keeps its own copy of the "
-    "weights. Such optimizers (Lookahead, schedule-free) overwrite the other peers' updates. To "
+    "no optimizer was passed to Swarm, so it cannot inspect yours for a copy of the weights. "
+    "Such optimizers (Lookahead, schedule-free) overwrite the other peers' updates. To "
     "enable the check, use Swarm(invite, model, [optimizer])"
 )
 ENDLESS_ADVICE = 'If the loop has no fixed length, use Swarm.create(..., mode="async")'
+LACKS_TOTAL = (
+    "a synchronous run needs each peer's total number of steps: use Swarm(..., total_steps=N), or "
+    f"loop over swarm.batches(loader, num_steps=N). {ENDLESS_ADVICE}"
+)
 NO_BATCHES_ADVICE = (
     "If the loader has no batches, add data, reduce the batch size or set drop_last=False"
 )
@@ -126,6 +137,13 @@ class Swarm:
             calls `batches` once per epoch, pass `epochs * len(loader)`.
         scaler: The loop's `GradScaler`, if it has one. `step` uses it to detect overflows, and
             its scale is reset when the peer resumes after a pause for persistent overflows.
+        allow: The checks to switch off. Each of them otherwise raises `ConfigError`.
+
+            - "any_order": `batches` accepts a loader whose order may change after a restart.
+            - "different_layers": Layer settings and non-persistent buffers may differ from the
+              organiser's.
+            - "unshared_changes": Training may change tensors that are neither shared nor personal.
+            - "weight_copies": The optimizer may keep its own copy of the weights.
         sidecar: The sidecar's state directory, network and logging options, for example
             `SidecarOptions(up="5mbit")`. `wait_s` is the timeout for first reaching the host.
 
@@ -145,8 +163,10 @@ class Swarm:
         num_experts: int | None = None,
         total_steps: int | None = None,
         scaler: GradScaler | None = None,
+        allow: Allowance | Collection[Allowance] = (),
         sidecar: SidecarOptions | None = None,
     ) -> None:
+        allowed = parse_allowances(allow)
         if total_steps is not None and not 1 <= total_steps < math.inf:
             raise ConfigError(
                 f"total_steps must be at least 1, got {total_steps}. {NO_BATCHES_ADVICE}"
@@ -178,11 +198,12 @@ class Swarm:
 
         keep_differentiable(model)
         roles = assign_roles(model, parameters, personal)
-        self._model = TrainerModel(model, roles, optimizers, is_private=is_private)
         wrappers = [
             each for each in passed if isinstance(each, Optimizer) and each not in optimizers
         ]
-        self._copies = WeightCopyWatch(roles.shared, [*optimizers, *wrappers])
+        self._model = TrainerModel(
+            model, roles, optimizers, wrappers=wrappers, allowed=allowed, is_private=is_private
+        )
         self._counter = StepCounter(expected_batch_size)
         if not isinstance(sidecar, SidecarOptions | None):
             raise ConfigError(f"sidecar: expected decentra.SidecarOptions(...), got {sidecar!r}")
@@ -196,8 +217,16 @@ class Swarm:
         self._batch_cursor = BatchCursor()
         self._step_watch: StepWatch | None = None  # set by `batches`
         self._positions: PositionFile | None = None  # set by `batches` in a sync run
+        self._is_position_computed = False  # because the resumed step had no record
+        # Opacus samples each batch anew, and its samples must stay secret, so it has no order.
+        self._is_private = is_private
+        self._needs_order = not is_private and "any_order" not in allowed
+        self._prefetch_watch = PrefetchWatch(self._counter.hook)
+        self._is_in_batches = False  # stays True if the loop breaks out of `batches`
+        # The step that the script has reached in the run minus `num_steps`. After a restart, it
+        # catches up with the run's step offset as `batches` skips the completed calls.
+        self._script_offset: int | None = None
         self._has_warned_of_end = False
-        self._first_round = 0
         # The step offset is `next_step - num_steps`, and changes after a restart or a rollback.
         # This is the last offset reported to the loop, or None once `batches` tracks it.
         self._followed_offset: int | None = 0
@@ -409,11 +438,10 @@ class Swarm:
             error = self._session.make_error()
             self.leave()
             raise error
-        self._first_round = self.num_rounds
         self._loss_scale = self._read_loss_scale()
-        if not self._model.optimizers:
+        if not self._model.optimizers and self._model.copies.is_active:
             self._tell(UNCHECKED_OPTIMIZER)
-        self._copies.before_step()
+        self._model.copies.before_step()
         self._register_hooks()
         self._hooks.enter_context(activity.step("training"))
         return self
@@ -499,22 +527,25 @@ class Swarm:
         epoch, count epochs from 0 even after a restart. Completed epochs yield no batches.
 
         To make its order reproducible, a shuffling `DataLoader` is seeded with `seed`, or with the
-        seed of its own generator if it has one. Any other loader must reproduce its order itself.
+        seed of its own generator if it has one. A list of batches is put back into its recorded
+        order. A tqdm progress bar may wrap the loader. A sync run rejects generators, streams and
+        other iterables whose order is unknown, unless you pass `allow=["any_order"]` to `Swarm`.
 
         A batch is considered consumed once it is yielded, so do not wrap the returned iterator in a
         prefetcher. Prefetching by the loader itself, as with `DataLoader` workers, is safe.
 
         Args:
-            loader: Any iterable. If it uses a `DistributedSampler`, `set_epoch` is called for you.
+            loader: The batches. If it uses a `DistributedSampler`, `set_epoch` is called for you.
             num_steps: Stop after this many steps, regardless of the run's length. By default,
                 iteration stops after the number of epochs of a sync run. It stops after one epoch
-                if `Swarm` was given `total_steps` or the run is async.
+                if `Swarm` was given `total_steps` or the run is async. In a sync run, the number
+                includes the steps before a restart, and excludes those that were rolled back.
             batches_per_step: The number of batches over which the loop accumulates gradients.
             steps_per_epoch: The number of steps per call, if the loop calls this method once per
                 epoch. If it is needed to compute a position and is missing, an error is raised.
 
         Raises:
-            ConfigError: The loader is empty, or cannot seek to the resume position. Also raised if
+            ConfigError: The loader is empty, or a restart could not resume in it. Also raised if
                 you call this method once per epoch without passing `total_steps` to `Swarm`. A
                 sync run then completes all its rounds during the first call.
             TrainingError: The loop has consumed more than an epoch, and over 2048 batches, without
@@ -522,34 +553,35 @@ class Swarm:
         """
         self._check_loader(loader, num_steps, batches_per_step)
         self._declare_loader(loader, num_steps, batches_per_step)
+        self._check_resumable(loader)
         self._wait_for_step()
 
-        max_steps = math.inf if num_steps is None else self.num_steps + num_steps
-        end_of_budget = math.inf
-        if self._total_steps is None and self._sliced_steps is not None:
-            end_of_budget = (self._next_step // self._sliced_steps + 1) * self._sliced_steps
-        repeats = min(max_steps, end_of_budget) < math.inf
+        max_steps, end_step = self._find_end_of_call(num_steps)
+        repeats = min(max_steps, end_step) < math.inf
         self._followed_offset = None  # from here on, this method tracks the step offset
-        self._epoch_steps = None if repeats else (length_of(loader) or 0) // batches_per_step
+        num_batches = length_of(loader) or 0
+        self._epoch_steps = None if repeats else num_batches // batches_per_step
 
         num_pending = self._step_watch.num_pending if self._step_watch else 0
         watch = self._step_watch = StepWatch(batches_per_step, num_pending)
-        cursor = self._batch_cursor if self._session.is_sync else BatchCursor()
-        if self._sliced_steps is not None and not self.is_over:
-            # The file name includes the step counts, so changing them invalidates the records.
-            name = f"{self._sliced_steps}-steps-of-{batches_per_step}"
-            state_dir = Path(self._session.state_dir)
-            self._positions = PositionFile(state_dir, name, self._session.channel.ranks)
+        cursor = self._open_cursor(loader, batches_per_step)
         batches = self._follow_run(cursor, loader, watch, steps_per_epoch, repeats=repeats)
-        for batch in self._session.time_sheet.waiting_for(batches):
+        self._is_in_batches = True
+        is_completed = self._next_step >= end_step  # before a restart
+        for batch in () if is_completed else self._session.time_sheet.waiting_for(batches):
             watch.num_pending += 1
+            self._script_offset = self._session.pace.step_offset
+            if not self.num_steps:
+                self._prefetch_watch.note_batch()
             yield batch
-            if self.num_steps >= max_steps or self._next_step >= end_of_budget:
-                return
+            if self.num_steps >= max_steps or self._next_step >= end_step:
+                break
             if watch.num_pending >= batches_per_step and not self.is_over:
                 self._check_uncounted_writes()
             if repeats:
                 watch.check_progress(cursor.pass_batches)
+        epoch_steps = steps_per_epoch or math.ceil(num_batches / batches_per_step)
+        self._end_call(end_step, batches_per_step, epoch_steps)
 
     def step(self, num_tokens: int | None = None) -> None:
         """Records one training step, and performs any pending synchronisation.
@@ -682,8 +714,69 @@ class Swarm:
         num_batches = length_of(loader)
         if self._total_steps is None and num_batches:
             self._steps_per_epoch = self._steps_per_epoch or num_batches / batches_per_step
-        num_rows = length_of(getattr(loader, "dataset", None))
+        num_rows = length_of(getattr(without_progress_bars(loader), "dataset", None))
         self._figures.update(num_rows=self._figures.stats.num_rows or num_rows)
+
+    def _check_resumable(self, loader: Iterable[object]) -> None:
+        """Raises ConfigError if a sync run could not resume in this loader after a restart."""
+        if not self._session.is_sync or self.is_over:
+            return
+        if self._lacks_total:
+            raise ConfigError(LACKS_TOTAL)
+        data = without_progress_bars(loader)
+        if not self._needs_order or data is self._batch_cursor.data:
+            return
+        check_reproducible(data)
+        if self._is_in_batches and self._batch_cursor.is_inside_pass:
+            raise ConfigError(
+                f"the loop left its previous loader after {self._batch_cursor.index} batches, so "
+                "a restart would resume at the wrong batch. Instead of breaking out of the loop, "
+                "use swarm.batches(loader, num_steps=N). If the order of the batches does not "
+                f"matter, use {how_to_allow('any_order')}"
+            )
+
+    def _open_cursor(self, loader: Iterable[object], batches_per_step: int) -> BatchCursor:
+        if not self._session.is_sync:  # each call begins a new pass
+            self._batch_cursor = BatchCursor(self._batch_cursor.next_epoch)
+        cursor = self._batch_cursor
+        cursor.open(loader)
+        if self._sliced_steps is not None and not self.is_over:
+            # The file name includes the step counts, so changing them invalidates the records.
+            name = f"{self._sliced_steps}-steps-of-{batches_per_step}"
+            state_dir = Path(self._session.state_dir)
+            ranks = self._session.channel.ranks
+            self._positions = PositionFile(state_dir, name, ranks)
+            if not self._is_private:
+                is_allowed = not self._needs_order
+                cursor.orders = OrderFile(state_dir, name, ranks.rank, allows_any_order=is_allowed)
+        return cursor
+
+    def _find_end_of_call(self, num_steps: int | None) -> tuple[float, float]:
+        """Returns the values of `num_steps` and `next_step` that end a `batches` call."""
+        total = self._sliced_steps
+        if total is None:
+            return math.inf if num_steps is None else self.num_steps + num_steps, math.inf
+        budget_start = self._next_step // total * total
+        if self._script_offset is None:
+            self._script_offset = budget_start
+        if num_steps is None:
+            return math.inf, budget_start + total if self._total_steps is None else math.inf
+        # With Opacus, a repeated step consumes privacy budget like any other.
+        max_steps = self.num_steps + num_steps if self._is_private else math.inf
+        return max_steps, self._script_offset + self.num_steps + num_steps
+
+    def _end_call(self, end_step: float, batches_per_step: int, steps_per_epoch: int) -> None:
+        """Moves the script and the cursor past a `batches` call, which the run may have skipped."""
+        self._is_in_batches = False
+        if self._positions is None or self._script_offset is None or self.is_over:
+            return
+        if self._next_step >= end_step:
+            step = int(end_step)
+            self._script_offset = step - self.num_steps
+            self._batch_cursor.skip_to(self._positions.read(step) or step * batches_per_step)
+        else:
+            caught_up = self._session.pace.step_offset
+            self._script_offset = min(caught_up, self._script_offset + steps_per_epoch)
 
     def _follow_run(
         self,
@@ -695,12 +788,9 @@ class Swarm:
         repeats: bool,
     ) -> Iterator[Batch]:
         """Yields batches from `next_step` for one epoch, or until training ends if `repeats`."""
-        cursor.open(loader)
         seed = None
-        # With Opacus, the sampled batches must stay secret, so the sampler is not seeded.
-        is_private = self._counter.expected_batch_size is not None
-        if self._session.is_sync and not is_private:
-            seed = shuffling_seed(loader, self.seed, self._session.channel.ranks.rank)
+        if self._session.is_sync and not self._is_private:
+            seed = shuffling_seed(cursor.data, self.seed, self._session.channel.ranks.rank)
         num_batches = length_of(loader)
         num_used = num_batches or 0
         if steps_per_epoch is not None:  # the loop may drop an incomplete last accumulation
@@ -747,11 +837,9 @@ class Swarm:
             notice = f". {EPOCHS_ADVICE}"
         position = self._positions.read(self._next_step) if self._positions and step else None
         declared = step * watch.batches_per_step
+        self._is_position_computed = position is None and step > 0
         if position is None and not repeats:
-            epoch_batches = length_of(loader)
-            position = declared_position(
-                step, epoch_batches, watch.batches_per_step, steps_per_epoch
-            )
+            position = self._compute_position(step, loader, watch.batches_per_step, steps_per_epoch)
             if step and (watch.batches_per_step > 1 or steps_per_epoch):
                 notice += ". The position assumes that all epochs have the same number of batches"
         elif position is None:
@@ -768,6 +856,19 @@ class Swarm:
             f"the run resumes at this peer's step {self._next_step}, "
             f"so the loop skips to batch {position}{notice}"
         )
+
+    def _compute_position(
+        self, step: int, loader: object, batches_per_step: int, steps_per_epoch: int | None
+    ) -> int:
+        """Returns the position of a step without a record, if `batches` is called per epoch."""
+        epoch_batches = length_of(loader)
+        total = self._sliced_steps
+        is_undeclared = steps_per_epoch is None and batches_per_step > 1
+        state_dir = Path(self._session.state_dir)
+        ranks = self._session.channel.ranks
+        if is_undeclared and epoch_batches and total and predates_positions(state_dir, ranks):
+            return inferred_position(step, epoch_batches, batches_per_step, total)
+        return declared_position(step, epoch_batches, batches_per_step, steps_per_epoch)
 
     def _announce_further_pass(self, cursor: BatchCursor) -> None:
         epochs = self._session.pace.budget_epochs
@@ -837,11 +938,7 @@ class Swarm:
             return
         self._model.writes.check_loads()
         if self._lacks_total:
-            raise ConfigError(
-                "a synchronous run needs each peer's total number of steps: use "
-                "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N). "
-                f"{ENDLESS_ADVICE}"
-            )
+            raise ConfigError(LACKS_TOTAL)
         if self._followed_offset not in (None, session.pace.step_offset):
             self._followed_offset = session.pace.step_offset
             self._tell(
@@ -850,23 +947,35 @@ class Swarm:
             )
         if optimizer := next(iter(self._model.optimizers), None):
             self.log({"learning_rate": optimizer.param_groups[0].get("lr") or 0.0})
-        self._copies.after_step()
+        self._model.copies.after_step()
+        if not self.num_steps:
+            self._check_first_step()
         self._counter.count_step(session.channel.ranks.num_ranks, num_tokens)
         cursor = self._batch_cursor
         if self._positions is not None and cursor.step_offset == session.pace.step_offset:
             # Record the position before this step's changes can be sent in a delta.
             self._positions.write(self._next_step, cursor.position)
         if self._step_watch is not None:
-            self._step_watch.end_step(is_sync=session.is_sync)
+            self._step_watch.end_step(
+                is_sync=session.is_sync,
+                is_position_computed=self._is_position_computed and self._needs_order,
+            )
         if self._steps_per_epoch is not None:
             num_epochs = self._num_trained_steps / self._steps_per_epoch
             self._figures.update(epochs=num_epochs * self._passes_per_epoch)
         if session.channel.is_open:
             with activity.step("waiting for the round"):
                 session.after_step(self._counter.num_steps)
-        self._copies.is_watching &= self.num_rounds == self._first_round
-        self._copies.before_step()
+        self._model.copies.before_step()
         self._model.writes.sample_after_step(is_last=self.is_over)
+
+    def _check_first_step(self) -> None:
+        self._model.tensors.check_shared()
+        self._model.tensors.check_unshared()
+        if self._step_watch is not None and self._session.is_sync and self._needs_order:
+            self._prefetch_watch.check_first_step(
+                self._step_watch.batches_per_step, is_exhausted=not self._is_in_batches
+            )
 
     def _warn_of_lost_step(self) -> None:
         advice = "End the loop when swarm.is_over is true, or loop over swarm.batches"

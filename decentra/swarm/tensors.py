@@ -5,7 +5,7 @@ local to one peer. An exchange copies shared tensors out of or into the model be
 
 The model exported by `decentra pull` should compute the same function as this model, except for
 personal tensors. If training modifies a tensor in a way that would make the two models differ, this
-module warns or raises an error in the same round, and suggests a fix.
+module raises an error before that round's delta is sent, and suggests a fix.
 
 Limitations:
 
@@ -19,7 +19,6 @@ Limitations:
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
@@ -42,6 +41,7 @@ from decentra.models.sharing.shared import ModelTensor
 from decentra.models.sharing.stored import find_differing, load_stored
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
+from decentra.swarm.allowances import how_to_allow
 
 
 class RunTensors:
@@ -60,6 +60,7 @@ class RunTensors:
         shared: The tensors that the run's fragments are copied from and into.
         wanted: The run's frozen tensors that differ from the model's. Set by `compare_stored` and
             cleared by `load_stored`.
+        allows_unshared_changes: Set this to switch `check_unshared` off.
     """
 
     def __init__(
@@ -68,11 +69,11 @@ class RunTensors:
         self.roles = roles.in_run(layout)
         self.shared = self.roles.with_stand_ins(layout)
         self.wanted: list[StoredTensor] = []
+        self.allows_unshared_changes = False
         self._model = model
         self._unshared = layout.unshared
         self._buffer_shapes = {name: entry.shape for name, entry in self.roles.buffers.items()}
         self._known_ids = {id(tensor) for tensor in (*model.parameters(), *model.buffers())}
-        self._reported: set[str] = set()
         self._travelling = {
             name: entry for name, entry in self.roles.buffers.items() if entry.module == BUFFERS
         }
@@ -95,8 +96,8 @@ class RunTensors:
                 f"of examples, stop and use Swarm(..., {self._as_personal(self._travelling)})"
             )
 
-    def warn_of_unsaved_buffers(self) -> None:
-        """Warns of non-persistent buffers that differ from the organiser's."""
+    def check_unsaved_buffers(self) -> None:
+        """Raises ConfigError if a non-persistent buffer differs from the organiser's."""
         ours = unsaved_buffers(self._model, self.roles)
         differing = []
         for theirs in self._unshared.unsaved:
@@ -107,11 +108,11 @@ class RunTensors:
             ):
                 differing.append(theirs.name)
         if differing:
-            warnings.warn(
+            raise ConfigError(
                 f"this model's {self._describe(differing)} differs from the organiser's. It has "
                 "persistent=False, so the run cannot share it. If it is randomly initialised, "
-                "register it without that argument, and create the run again",
-                stacklevel=2,
+                "register it without that argument, and create the run again. If it does not "
+                f"affect the outputs, use {how_to_allow('different_layers')}"
             )
 
     def compare_stored(self, ranks: Ranks) -> None:
@@ -172,27 +173,23 @@ class RunTensors:
         """Records the buffer values after an exchange, as the baseline for `check_shared`."""
         self._private_buffers.remember()
 
-    def warn_of_unshared_changes(self) -> None:
-        """Warns once for each tensor that training modifies but the run does not share."""
-        if not self._has_begun:
+    def check_unshared(self) -> None:
+        """Raises ConfigError if training has modified a tensor that the run does not share."""
+        if not self._has_begun or self.allows_unshared_changes:
             return
         sharding.reshard(self._model)
-        names_by_remedy: dict[str, list[str]] = {}
-        for name in self._frozen.find_changed():
-            if name not in self._reported:
-                names_by_remedy.setdefault(self._remedy(self.roles.frozen[name]), []).append(name)
-        for remedy, names in names_by_remedy.items():
+        if names := self._frozen.find_changed():
+            remedies = dict.fromkeys(self._remedy(self.roles.frozen[name]) for name in names)
             line = f"Swarm(..., {self._as_personal(names)})"
-            self._warn(names, f"{remedy}. To keep separate values on each peer, use {line}")
-        if names := [name for name in self._find_new() if name not in self._reported]:
-            self._warn(names, "Add or replace layers and buffers before the run is created")
-
-    def _warn(self, names: Collection[str], advice: str) -> None:
-        self._reported.update(names)
-        warnings.warn(
+            advice = f"{'. '.join(remedies)}. To keep separate values on each peer, use {line}"
+        elif names := self._find_new():
+            advice = "Add or replace layers and buffers before the run is created"
+        else:
+            return
+        raise ConfigError(
             f"training changes {self._describe(names)}, which the run does not share, so the "
-            f"exported model will differ from this one. {advice}",
-            stacklevel=3,
+            f"exported model would differ from this one. {advice}. To accept the difference, use "
+            f"{how_to_allow('unshared_changes')}"
         )
 
     def _find_new(self) -> list[str]:
@@ -200,7 +197,6 @@ class RunTensors:
         present_ids = set(map(id, [*self._model.parameters(), *self._model.buffers()]))
         if present_ids <= self._known_ids:
             return []
-        self._known_ids = present_ids
         known: Mapping[str, ModelTensor] = {**self.roles.shared, **self.roles.frozen}
         prefixes = self.roles.personal_prefixes
         new_names = []
@@ -209,6 +205,8 @@ class RunTensors:
             is_known = name in known and known[name].owner is entry.owner
             if not is_personal and not is_known and _is_watched(entry):
                 new_names.append(name)
+        if not new_names:
+            self._known_ids = present_ids
         return new_names
 
     def _remedy(self, entry: ModelTensor) -> str:

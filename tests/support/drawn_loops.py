@@ -100,6 +100,7 @@ class DrawnLoop:
             optimizers if plan.gives_optimizers else None,
             parameters=model.parameters_to_share(),
             name=f"peer{peer}",
+            allow=["unshared_changes"] if model.unshared_names else [],
             total_steps=None if plan.source == "one_call" else plan.total_steps,
         )
 

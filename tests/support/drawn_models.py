@@ -5,11 +5,8 @@ Shapes: B rows, D features, C outputs.
 
 from __future__ import annotations
 
-import ast
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
@@ -187,6 +184,17 @@ class DrawnModel(nn.Module):
         parts = self.personal_parts.values()
         return {id(tensor) for part in parts for tensor in (*part.parameters(), *part.buffers())}
 
+    @property
+    def unshared_names(self) -> set[str]:
+        """The tensors that training changes, and that the run may be unable to share."""
+        names = set()
+        for path, module in self.named_modules():
+            is_shared = isinstance(module, Teacher) and self.plan.shares_frozen
+            is_shared = is_shared and id(module.weight) not in self.personal_ids
+            if isinstance(module, Histogram | Teacher) and not is_shared:
+                names.update(module.state_dict(prefix=f"{path}."))
+        return names
+
     def parameters_to_share(self) -> list[nn.Parameter] | None:
         """Returns the argument `parameters=` of `Swarm.create` and of `Swarm`."""
         plan = self.plan
@@ -215,20 +223,12 @@ class Outcome:
     state: dict[str, Tensor] = field(repr=False)
     warnings: list[str]
 
-    def warned_names(self) -> set[str]:
-        """Returns the tensors that the warnings name. Any other warning fails the test."""
-        patterns = []
-        for message in self.warnings:
-            remedy = re.search(r"exported model will differ.*personal=(\[.*\])", message)
-            assert remedy, f"a healthy loop was warned: {message}"
-            patterns += ast.literal_eval(remedy[1])
-        return {name for name in self.state if any(fnmatchcase(name, each) for each in patterns)}
-
 
 def assert_computes_the_same(
     plan: ModelPlan, pulled: Mapping[str, Tensor], peer: int, outcome: Outcome
 ) -> None:
-    """Asserts that only personal tensors, and those of a warning, set a peer's model apart."""
+    """Asserts that only personal and unshareable tensors set a peer's model apart."""
+    assert not outcome.warnings
     model = DrawnModel(plan, peer)
     tensors = model.state_dict(keep_vars=True)
     declared = {name for name, tensor in tensors.items() if id(tensor) in model.personal_ids}
@@ -238,15 +238,9 @@ def assert_computes_the_same(
         declared = {name for name in declared if tensors[name].requires_grad}
     assert declared <= missing, "the pulled model has personal tensors"
 
-    warned = outcome.warned_names()
-    for name in warned:
-        owner = model.get_submodule(name.rpartition(".")[0])
-        is_unshared_teacher = isinstance(owner, Teacher) and not plan.shares_frozen
-        assert isinstance(owner, Histogram) or is_unshared_teacher, f"{name} should be shared"
-        assert not torch.equal(pulled[name], outcome.state[name]), f"a false alarm about {name}"
-
+    unshared = model.unshared_names
     model.load_state_dict(outcome.state)
     expected_BC = model.predict()
     model = DrawnModel(plan, peer)
-    model.load_state_dict({**pulled, **{name: outcome.state[name] for name in missing | warned}})
+    model.load_state_dict({**pulled, **{name: outcome.state[name] for name in missing | unshared}})
     torch.testing.assert_close(model.predict(), expected_BC, rtol=0, atol=0)

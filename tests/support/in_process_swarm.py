@@ -143,11 +143,12 @@ async def joined(loop: InProcessSwarm, layout: Layout) -> AsyncIterator[TrainerP
     """Yields the proxy of a loop whose `join` has returned."""
     joining = in_thread(loop.join)
     proxy = await connect(loop)
+    starting = asyncio.create_task(start_training(proxy, layout))
     try:
-        await start_training(proxy, layout)
-        await joining
+        await asyncio.gather(starting, joining)  # either side may reject the other
         yield proxy
     finally:
+        starting.cancel()
         await proxy.close()
         await asyncio.gather(joining, return_exceptions=True)
         loop.leave()

@@ -8,7 +8,6 @@ transformers models are skipped, because their configurations are compared inste
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Collection, Iterable, Iterator
 
 from torch import Tensor, nn
@@ -18,6 +17,9 @@ from decentra.errors import without_escapes
 from decentra.models.hf.classes import is_transformers_model
 from decentra.runtime.units import format_some
 
+# Runs store the keys "the class of NAME" and "the SETTING of NAME", the name "the model", and the
+# formatted values. A key that only one side has is not compared. Rewording a key would therefore
+# disable its check in existing runs, and reformatting a value would reject their peers.
 SETTINGS = ("num_heads", "activation", "norm_first", "eps", "stride", "padding")
 MAX_NAMED_SETTINGS = 5
 MAX_VALUE_CHARS = 60
@@ -48,20 +50,14 @@ def settings_of_layers(model: nn.Module, personal: Collection[Tensor] = ()) -> d
     return settings
 
 
-def warn_of_other_layers(ours: dict[str, str], theirs: Iterable[tuple[str, str]]) -> None:
-    """Warns if a layer setting has different values in the local model and in the run."""
+def describe_differences(ours: dict[str, str], theirs: Iterable[tuple[str, str]]) -> str:
+    """Lists the settings that differ between the local model and the run, or returns ""."""
     differences = [
         f"{key} is {ours[key]} here and {value:.{MAX_VALUE_CHARS}} in the run"
         for key, value in theirs
         if ours.get(key, value) != value
     ]
-    if differences:
-        listed = without_escapes(format_some(differences, MAX_NAMED_SETTINGS, "; "))
-        warnings.warn(
-            f"your model's layers differ from the run's: {listed}. Your model will compute "
-            "different outputs from the same weights. Build it with the organiser's settings",
-            stacklevel=2,
-        )
+    return without_escapes(format_some(differences, MAX_NAMED_SETTINGS, "; "))
 
 
 def _layers_of(

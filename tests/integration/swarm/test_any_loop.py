@@ -125,14 +125,13 @@ def test_all_steps_count_and_the_pulled_model_computes_what_the_peers_do(
 # Loops that cannot train on all their batches get an error.
 
 
-@pytest.mark.parametrize("wrap", [list, iter])
-@pytest.mark.parametrize("total_steps", [None, 4])
+@pytest.mark.parametrize(("wrap", "total_steps"), [(list, None), (list, 4), (iter, 4)])
 @in_event_loop
 async def test_a_loop_without_batches_gets_an_error(
     tmp_path: Path, wrap: Callable[..., Iterable[int]], total_steps: int | None
 ) -> None:
     model = one_weight()
-    swarm = InProcessSwarm("", model, total_steps=total_steps)
+    swarm = InProcessSwarm("", model, total_steps=total_steps, allow="any_order")
     with pytest.raises(ConfigError, match=r"the data loader is empty.*drop_last=False"):
         await run_alone(tmp_path, model, swarm, lambda: list(swarm.batches(wrap([]))))
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from contextlib import redirect_stderr, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 
 import pytest
@@ -303,15 +303,14 @@ async def test_a_step_that_has_overflowed_is_not_owed(tmp_path: Path) -> None:
 
 
 @in_event_loop
-async def test_a_sync_loop_that_abandons_its_loaders_gets_a_warning(tmp_path: Path) -> None:
+async def test_a_sync_loop_that_abandons_a_loader_gets_the_line_to_write(tmp_path: Path) -> None:
     def train(swarm: InProcessSwarm, _model: nn.Module, step: Callable[[], None]) -> None:
-        for shard in (range(2), range(2, 4), range(4, 5)):
-            for _ in swarm.batches(shard, num_steps=1):
+        for shard in (range(5), range(5, 9)):
+            for _ in islice(swarm.batches(shard), 2):
                 step()
 
-    messages = await warnings_of(tmp_path, train)
-    assert len(messages) == 2
-    assert "would resume at the wrong batch" in messages[0]
+    with pytest.raises(ConfigError, match=r"after 2 batches.*num_steps=N"):
+        await warnings_of(tmp_path, train)
 
 
 @in_event_loop

@@ -1,8 +1,7 @@
-"""A peer is warned if its optimizer or its layers work against the run."""
+"""A peer is refused if its optimizer or its layers work against the run."""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,10 +9,13 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector
 from torch.optim import Optimizer
 
+from decentra import Swarm
+from decentra.errors import ConfigError
 from decentra.models.sharing.layer_settings import settings_of_layers
-from tests.support.in_process_swarm import in_event_loop, in_thread, layout_of, paired
+from tests.support.in_process_swarm import DENSE, in_event_loop, in_thread, layout_of, paired
 
 NUM_STEPS = 8
 
@@ -35,6 +37,32 @@ class CopyingSgd(Optimizer):
         self._steps_left -= 1
 
 
+class HiddenMasterSgd(Optimizer):
+    """Keeps master weights outside `state`: as a list, or flattened and scaled."""
+
+    def __init__(self, parameters: Any, *, is_flat: bool) -> None:
+        super().__init__(parameters, {})
+        self._weights = self.param_groups[0]["params"]
+        self._is_flat = is_flat
+        self._masters: Any = None
+
+    @torch.no_grad()
+    def step(self) -> None:
+        sizes = [each.numel() for each in self._weights]
+        if self._masters is None:
+            flat_N = parameters_to_vector(self._weights)
+            self._masters = 2 * flat_N if self._is_flat else flat_N.split(sizes)
+        masters = self._masters.split(sizes) if self._is_flat else self._masters
+        scale = 2 if self._is_flat else 1
+        for weight, master in zip(self._weights, masters, strict=True):
+            master.sub_(weight.grad.flatten(), alpha=scale * 0.01)
+            weight.copy_(master.view_as(weight) / scale)
+
+
+class InPlaceSgd(torch.optim.SGD):
+    """Is not known to update its parameters in place, but does."""
+
+
 def make_model() -> nn.Module:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4), nn.Linear(4, 1))
@@ -42,73 +70,113 @@ def make_model() -> nn.Module:
     return model
 
 
-async def warnings_of_steps(
-    folder: Path, model: nn.Module, optimizer: Optimizer, run_model: nn.Module | None = None
-) -> list[str]:
+async def train_two_rounds(
+    folder: Path, model: nn.Module, optimizer: Optimizer, **options: Any
+) -> None:
+    """Makes steps before and after an update that moves all weights."""
+
+    def step() -> None:
+        optimizer.zero_grad()
+        model(torch.randn(2, 4)).mean().backward()
+        optimizer.step()
+
     def train() -> None:
         for _ in range(NUM_STEPS):
-            optimizer.zero_grad()
-            model(torch.randn(2, 4)).sum().backward()
-            optimizer.step()
+            step()
 
-    layout = layout_of(run_model or model, folder)
-    with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
-        async with paired(model, layout, optimizer):
-            await in_thread(train)
-    return [str(each.message) for each in caught]
+    layout = layout_of(model, folder)
+    async with paired(model, layout, optimizer, **options) as pair:
+        pair.step = step
+        await in_thread(train)
+        pair.put("shift", torch.full((layout[DENSE].num_elements,), 0.5))
+        await pair.settle()
+        await in_thread(train)
+        assert pair.loop.num_steps > 2 * NUM_STEPS
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("copy_step", [0, 5])
 @in_event_loop
-async def test_a_copy_in_the_state_gets_one_warning(
+async def test_a_copy_in_the_state_is_refused(
     tmp_path: Path, copy_step: int, dtype: torch.dtype
 ) -> None:
     model = make_model()
     optimizer = CopyingSgd(model.parameters(), copy_step, dtype)
-    (message,) = await warnings_of_steps(tmp_path, model, optimizer)
-    assert "CopyingSgd keeps its own copy of the weights" in message
+    with pytest.raises(ConfigError, match=r"CopyingSgd keeps its own copy .*weight_copies"):
+        await train_two_rounds(tmp_path, model, optimizer)
 
 
 @in_event_loop
-async def test_a_copy_in_a_wrapper_gets_one_warning(tmp_path: Path) -> None:
+async def test_a_copy_can_be_allowed(tmp_path: Path) -> None:
+    model = make_model()
+    optimizer = CopyingSgd(model.parameters(), 0, torch.float32)
+    await train_two_rounds(tmp_path, model, optimizer, allow=["weight_copies"])
+
+
+@in_event_loop
+async def test_a_copy_in_a_wrapper_is_refused(tmp_path: Path) -> None:
     model = make_model()
     wrapper = CopyingSgd(model.parameters(), 0, torch.float32)
     wrapper.optimizer = torch.optim.SGD(model.parameters())
     wrapper.register_step_post_hook(lambda *_: wrapper.optimizer.step())
     wrapper.optimizer.param_groups[0]["lr"] = 0.0
-    (message,) = await warnings_of_steps(tmp_path, model, wrapper)
-    assert "CopyingSgd keeps its own copy of the weights" in message
-
-
-@in_event_loop
-async def test_master_weights_get_one_warning(tmp_path: Path) -> None:
-    model = make_model()
-    masters: list[Tensor] = [each.detach().double().requires_grad_() for each in model.parameters()]
-    optimizer = torch.optim.SGD(masters)
-    with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
-        async with paired(model, layout_of(model, tmp_path), optimizer):
-            await in_thread(optimizer.step)
-    assert ["its own copy" in str(each.message) for each in caught] == [True]
+    with pytest.raises(ConfigError, match="CopyingSgd keeps its own copy of the weights"):
+        await train_two_rounds(tmp_path, model, wrapper)
 
 
 @pytest.mark.parametrize(
-    "name", ["AdamW", "Adafactor", "Adagrad", "ASGD", "NAdam", "RMSprop", "Rprop", "SGD"]
+    ("is_flat", "message"), [(False, "keeps its own copy"), (True, "has undone the run's update")]
 )
 @in_event_loop
-async def test_the_optimizers_of_torch_get_none(tmp_path: Path, name: str) -> None:
+async def test_a_copy_outside_the_state_is_refused(
+    tmp_path: Path, is_flat: bool, message: str
+) -> None:
     model = make_model()
-    optimizer = getattr(torch.optim, name)(model.parameters())
-    assert not await warnings_of_steps(tmp_path, model, optimizer)
+    optimizer = HiddenMasterSgd(model.parameters(), is_flat=is_flat)
+    with pytest.raises(ConfigError, match=message):
+        await train_two_rounds(tmp_path, model, optimizer)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@in_event_loop
+async def test_an_optimizer_of_master_weights_is_refused(
+    tmp_path: Path, dtype: torch.dtype
+) -> None:
+    model = make_model()
+    masters: list[Tensor] = [each.detach().to(dtype, copy=True) for each in model.parameters()]
+    with pytest.raises(ConfigError, match="SGD keeps its own copy"):
+        await train_two_rounds(tmp_path, model, torch.optim.SGD(masters))
 
 
 @in_event_loop
-async def test_another_activation_gets_one_warning(tmp_path: Path) -> None:
+async def test_a_second_model_with_equal_weights_is_no_copy(tmp_path: Path) -> None:
+    model = make_model()
+    optimizers = [torch.optim.SGD(each.parameters()) for each in (model, make_model())]
+    async with paired(model, layout_of(model, tmp_path), optimizers) as pair:
+        await in_thread(pair.loop.step)
+        assert pair.loop.num_steps == 1
+
+
+@pytest.mark.parametrize(
+    "name", ["AdamW", "Adafactor", "Adagrad", "ASGD", "NAdam", "RMSprop", "Rprop", "SGD", "custom"]
+)
+@in_event_loop
+async def test_optimizers_that_update_in_place_are_accepted(tmp_path: Path, name: str) -> None:
+    model = make_model()
+    kind = InPlaceSgd if name == "custom" else getattr(torch.optim, name)
+    await train_two_rounds(tmp_path, model, kind(model.parameters()))
+
+
+@in_event_loop
+async def test_another_activation_is_refused_unless_allowed(tmp_path: Path) -> None:
     model = make_model()
     model[1] = nn.ReLU()
-    optimizer = torch.optim.SGD(model.parameters())
-    (message,) = await warnings_of_steps(tmp_path, model, optimizer, make_model())
-    assert "the class of 1 is ReLU here and Tanh in the run" in message
+    layout = layout_of(make_model(), tmp_path)
+    with pytest.raises(ConfigError, match=r"class of 1 is ReLU here and Tanh in the run.*allow"):
+        async with paired(model, layout):
+            pytest.fail("it took part")
+    async with paired(model, layout, allow=["different_layers"]):
+        pass
 
 
 def encoder(**options: Any) -> nn.Module:
@@ -137,6 +205,29 @@ def test_only_settings_that_change_the_meaning_differ(
     theirs = settings_of_layers(second())
     differences = [key for key in ours.keys() & theirs.keys() if ours[key] != theirs[key]]
     assert min(differences, default=None) == difference
+
+
+def test_the_stored_spelling_of_layer_settings_never_changes() -> None:
+    """Runs store these keys and values, and a key that only one side has is not compared."""
+    assert settings_of_layers(nn.Conv2d(1, 1, 3, stride=(1, 2))) == {
+        "the class of the model": "Conv2d",
+        "the stride of the model": "[1, 2]",
+        "the padding of the model": "0",
+    }
+    settings = settings_of_layers(nn.ModuleDict({"block": encoder(), "norm": nn.BatchNorm2d(2)}))
+    assert settings.items() >= {
+        ("the class of block", "TransformerEncoderLayer"),
+        ("the activation of block", "relu"),
+        ("the norm_first of block", "False"),
+        ("the num_heads of block.self_attn", "2"),
+        ("the eps of block.norm1", "1e-05"),
+        ("the class of norm", "BatchNorm"),
+    }
+
+
+def test_an_unknown_allowance_is_refused() -> None:
+    with pytest.raises(ConfigError, match=r"allow: expected any of .*'any_order'.*got 'order'"):
+        Swarm("", make_model(), allow=["order"])
 
 
 def test_nothing_is_read_from_a_class_of_the_user() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -157,8 +158,10 @@ async def test_a_loop_without_a_total_is_refused_in_a_run_with_epochs(tmp_path: 
     async with paired(model, layout_of(model, tmp_path)) as pair:
         pair.proxy.set_pace(Pace(budget_epochs=1.0))
         await in_thread(pair.step)  # a real sidecar has said so before the loop begins
-        with pytest.raises(ConfigError, match="total_steps=N"):
+        with pytest.raises(ConfigError, match=r'total_steps=N.*mode="async"'):
             await in_thread(pair.step)
+        with pytest.raises(ConfigError, match=r'total_steps=N.*mode="async"'):
+            next(pair.loop.batches(cycle([1, 2])))
 
 
 @pytest.mark.filterwarnings("ignore:.*(are ignored|overwrite these changes)")
@@ -284,7 +287,7 @@ async def test_a_sidecar_restarts_after_the_model_has_lost_a_frozen_tensor(tmp_p
     """A peer's frozen experts are replaced when it gets other experts to train."""
     model = one_weight()
     layout = layout_of(model, tmp_path)
-    model.foreign = nn.Parameter(torch.zeros(1), requires_grad=False)
+    model.foreign = nn.Parameter(torch.zeros(1, dtype=torch.uint8), requires_grad=False)
     async with paired(model, layout) as pair:
         model.foreign = None
         await pair.proxy.close()

@@ -25,7 +25,7 @@ from decentra.models.sharing.roles import assign_roles
 from decentra.models.sharing.stored import load_stored
 from decentra.runtime.ranks import Ranks
 from tests.support.in_process import decentra
-from tests.support.in_process_swarm import in_event_loop, layout_of, paired
+from tests.support.in_process_swarm import in_event_loop, in_thread, layout_of, paired
 
 BUFFERS = FragmentId("buffers/0")
 
@@ -191,7 +191,7 @@ async def test_an_expanded_mask_of_the_lowest_number_stays_finite_in_16_bits(
 
 
 @in_event_loop
-async def test_a_change_that_the_result_would_lack_is_named_once(tmp_path: Path) -> None:
+async def test_counters_caches_and_personal_layers_may_change(tmp_path: Path) -> None:
     model = Net()
     async with paired(model, layout_of(model, tmp_path, personal="head")) as pair:
         with warnings.catch_warnings(action="error"):
@@ -200,58 +200,68 @@ async def test_a_change_that_the_result_would_lack_is_named_once(tmp_path: Path)
             model.head = nn.Linear(4, 9)
             await pair.snapshot()
 
-        model.stem[0].weight.data.mul_(0.9)
-        with pytest.warns(
-            match=r"stem\.0\.weight, .*parameters=model.*personal=\['stem\.0\.weight"
-        ):
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (
+            lambda net: net.stem[0].weight.data.mul_(0.9),
+            r"stem\.0\.weight, .*parameters=model.*personal=\['stem\.0\.weight",
+        ),
+        (lambda net: net.order.add_(1), "order, .* stays local"),
+        (
+            lambda net: setattr(net, "body", nn.Linear(4, 4)),
+            r"body\.weight, body\.bias, .* before the run is created",
+        ),
+        (lambda net: net.table.weight[-1].zero_(), r"table\.weight, "),
+        (lambda net: net.zero_point.add_(20), "zero_point, "),
+    ],
+)
+@pytest.mark.parametrize("when", ["first step", "later", "allowed"])
+@in_event_loop
+async def test_a_change_that_the_result_would_lack_is_an_error(
+    change: Callable[[Net], object], message: str, when: str, tmp_path: Path
+) -> None:
+    model = Net()
+    model.table = nn.Embedding(5000, 64).requires_grad_(False)
+    model.register_buffer("zero_point", torch.zeros(1, dtype=torch.int32))
+    allow = ["unshared_changes"] if when == "allowed" else []
+    async with paired(model, layout_of(model, tmp_path), allow=allow) as pair:
+        if when == "later":
             await pair.snapshot()
-        model.order += 1
-        with pytest.warns(match="changes order, .* stays local"):
-            await pair.snapshot()
-        model.body = nn.Linear(4, 4)
-        with pytest.warns(match=r"changes body\.weight, body\.bias, .* before the run is created"):
-            await pair.snapshot()
-        with warnings.catch_warnings(action="error"):
-            await pair.snapshot()
+        change(model)
+        if when == "allowed":
+            with warnings.catch_warnings(action="error"):
+                await pair.snapshot()
+            return
+        with pytest.raises(ConfigError, match=f'changes {message}.*allow=."unshared_changes"'):
+            await (in_thread(pair.step) if when == "first step" else pair.snapshot())
 
 
 @in_event_loop
-async def test_a_norm_in_the_base_of_an_adapter_is_named_when_it_changes(tmp_path: Path) -> None:
+async def test_a_norm_in_the_base_of_an_adapter_must_not_change(tmp_path: Path) -> None:
     config = peft.LoraConfig(target_modules=["body"], modules_to_save=["head"])
     model = peft.get_peft_model(Net(), config)
     layout = layout_of(model, tmp_path)
     assert "base_model.model.head.modules_to_save.0.running_mean" in layout.shapes
     async with paired(model, layout) as pair:
         model.stem(torch.randn(8, 4))
-        with pytest.warns(match=r"stem\.1\.running_mean, .*modules_to_save.*eval\(\)"):
+        with pytest.raises(ConfigError, match=r"1\.running_mean, .*modules_to_save.*eval\(\)"):
             await pair.snapshot()
 
 
 @in_event_loop
-async def test_one_row_of_a_large_table_and_a_zero_point_are_noticed(tmp_path: Path) -> None:
-    model = Net()
-    model.table = nn.Embedding(5000, 64).requires_grad_(False)
-    model.register_buffer("zero_point", torch.zeros(1, dtype=torch.int32))
-    async with paired(model, layout_of(model, tmp_path)) as pair:
-        model.table.weight[-1] = 0
-        with pytest.warns(match=r"changes table\.weight, "):
-            await pair.snapshot()
-        model.zero_point += 20
-        with pytest.warns(match="changes zero_point, "):
-            await pair.snapshot()
-
-
-@in_event_loop
-async def test_a_random_buffer_outside_the_state_dict_is_named(tmp_path: Path) -> None:
+async def test_a_random_buffer_outside_the_state_dict_is_refused(tmp_path: Path) -> None:
     layout = layout_of(Net(), tmp_path)
-    with warnings.catch_warnings(action="error"):
-        async with paired(Net().bfloat16(), layout):
-            pass
+    async with paired(Net().bfloat16(), layout):
+        pass
     model = Net()
     model.cache = torch.randn(3)
-    with pytest.warns(match="cache differs from the organiser's.*persistent=False"):
+    with pytest.raises(ConfigError, match=r"cache differs from the organiser's.*persistent=False"):
         async with paired(model, layout):
-            pass
+            pytest.fail("it took part")
+    async with paired(model, layout, allow="different_layers"):
+        pass
 
 
 @pytest.mark.parametrize(
