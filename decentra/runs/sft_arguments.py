@@ -15,7 +15,7 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
 
     Raises:
         ConfigError: An argument is unknown, is not a valid number, or specifies an unknown learning
-            rate scheduler.
+            rate scheduler or a logger that is not installed.
     """
     from transformers import SchedulerType
     from trl import SFTConfig
@@ -35,6 +35,21 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
         if name == "lr_scheduler_type" and value not in set(SchedulerType):
             raise ConfigError(
                 f"--sft {name}: expected one of {', '.join(SchedulerType)}, got {shown}"
+            )
+        if name == "report_to":
+            _check_loggers(value)
+
+
+def _check_loggers(report_to: Any) -> None:
+    from transformers.integrations.integration_utils import get_available_reporting_integrations
+
+    installed: list[str] = get_available_reporting_integrations()  # type: ignore[no-untyped-call]
+    choices = [*installed, "all", "none"]
+    for logger in report_to if isinstance(report_to, list) else [report_to or "none"]:
+        if logger not in choices:
+            raise ConfigError(
+                f"--sft report_to: expected one of {', '.join(choices)}, got {logger!r:.80}. "
+                "To use another logger, install its package, such as tensorboard"
             )
 
 

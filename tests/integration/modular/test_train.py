@@ -127,6 +127,7 @@ def test_a_refused_training_leaves_nothing(tmp_path: Path) -> None:
     decentra(*command, "--encoder=other").refused(2, "without --embed")
     decentra(*command, "--set=codec.name=int4").refused(2, "no effect")
     decentra(*command, "--sft=num_train_epochs=2").refused(2, "epochs")
+    decentra(*command, "--sft=report_to=tensorbored").refused(2, "install its package")
     assert not list(tmp_path.glob("*anna*"))
 
 
