@@ -43,7 +43,7 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
 def _check_loggers(report_to: Any) -> None:
     from transformers.integrations.integration_utils import get_available_reporting_integrations
 
-    installed: list[str] = get_available_reporting_integrations()  # type: ignore[no-untyped-call]
+    installed: list[str] = get_available_reporting_integrations()
     choices = [*installed, "all", "none"]
     for logger in report_to if isinstance(report_to, list) else [report_to or "none"]:
         if logger not in choices:
