@@ -372,7 +372,7 @@ class FinalWeights:
 
 @dataclass(frozen=True)
 class SidecarEnded:
-    """The sidecar's last message.
+    """The sidecar's last message. Its format is fixed, so that it can report an upgrade.
 
     Attributes:
         reason: Why the peer left the run, or why it could not take part.

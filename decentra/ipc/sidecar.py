@@ -26,6 +26,7 @@ from torch import Tensor
 
 from decentra.config.peer import SidecarOptions
 from decentra.errors import DecentraError, ExitCode, TrainingError, describe_error
+from decentra.ipc.installation import CODE_CHECKSUM
 from decentra.ipc.messages import (
     FilesFetched,
     SidecarEnded,
@@ -240,7 +241,7 @@ def _spawn(invite: str, arguments: Sequence[str]) -> SidecarProcess:
     is_secret = is_invite(invite)
     command = [sys.executable, "-P", "-m", "decentra.cli.main", "join"]
     command.append("/dev/stdin" if is_secret else invite)
-    command += ["--attach", f"{sidecar_end.fileno()},{memory_fd}", *arguments]
+    command += ["--attach", f"{sidecar_end.fileno()},{memory_fd},{CODE_CHECKSUM}", *arguments]
     process = subprocess.Popen(
         command,
         pass_fds=(sidecar_end.fileno(), memory_fd),

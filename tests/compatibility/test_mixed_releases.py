@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
 from decentra.errors import ExitCode
 from decentra.runs.run_dir import RunDir
-from tests.compatibility.releases import RELEASES, ReleaseCluster, has_commit
-from tests.support.command_line import repeat_option
+from tests.compatibility.releases import RELEASES, ReleaseCluster, has_commit, open_example
+from tests.support.command_line import REPOSITORY, repeat_option
 from tests.support.processes import TINY, LocalCluster, final_weights, read_log
 from tests.support.public_data import numbered_text, serve_files, write_parquet
 
@@ -72,3 +73,42 @@ def test_the_previous_release_is_told_to_upgrade_for_a_new_run(tmp_path: Path) -
         assert status.exit_code(DEADLINE_S) == ExitCode.VERSION
     assert "a newer decentra" in status.err
     assert "pip install" in status.err
+
+
+UPGRADED_LOOP = """
+import os, sys
+import torch
+from decentra import Swarm
+
+invite, package = sys.argv[1:]
+{upgrade}
+model = torch.nn.Linear(4, 4)
+try:
+    Swarm(invite, model, torch.optim.SGD(model.parameters())).__enter__()
+except Exception as error:
+    print(error, file=sys.stderr)
+    sys.exit(error.exit_code)
+"""
+
+
+@pytest.mark.parametrize(
+    ("commit", "upgrade"),
+    [
+        (PREVIOUS, "del os.environ['PYTHONPATH']"),
+        (None, "open(f'{package}/decentra/ids.py', 'a').write('# a later commit')"),
+    ],
+)
+def test_a_sidecar_notices_an_upgrade_under_its_trainer(
+    commit: str | None, upgrade: str, tmp_path: Path
+) -> None:
+    invite = open_example(13, "loop", tmp_path)["invite"]
+    script = tmp_path / "upgraded.py"
+    script.write_text(UPGRADED_LOOP.format(upgrade=upgrade))
+    package = tmp_path / "release"
+    with ReleaseCluster(tmp_path, PREVIOUS, package) as cluster:
+        if commit is None:
+            shutil.rmtree(package)
+            shutil.copytree(REPOSITORY / "decentra", package / "decentra")
+        trainer = cluster.script(script, "trainer", invite, str(package)).start()
+        assert trainer.exit_code(DEADLINE_S) == ExitCode.VERSION, trainer.tail()
+    assert "decentra was upgraded while" in trainer.err

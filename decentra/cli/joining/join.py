@@ -126,7 +126,7 @@ AttachOpt = Annotated[
     str | None,
     typer.Option(
         hidden=True,
-        help="run only the sidecar, using these inherited socket and shared-memory descriptors",
+        help="run only the sidecar; takes two inherited descriptors and a checksum of the code",
     ),
 ]
 

@@ -103,11 +103,21 @@ def run_forked_sidecar(invite: Invite, options: PeerOptions, descriptors: Sequen
         run_peer_process(invite, options, descriptors, is_forked=True)
 
 
-def run_attached_sidecar(invite: str, options: PeerOptions, descriptors: Sequence[int]) -> None:
-    """Runs the sidecar of a custom training loop, which is started by `decentra.Swarm`."""
+def run_attached_sidecar(invite: str, options: PeerOptions, attach: Sequence[int]) -> None:
+    """Runs the sidecar of a custom training loop, which is started by `decentra.Swarm`.
+
+    Args:
+        invite: The invite, or the path of a file that contains it.
+        options: This peer's options.
+        attach: The descriptors of the socket and the shared memory, and the checksum of the
+            trainer's code.
+    """
+    from decentra.ipc.installation import check_same_code
     from decentra.ipc.sidecar import forward_errors
 
+    descriptors = attach[:2]
     with forward_errors(descriptors[0]):
+        check_same_code(next(iter(attach[2:]), None))
         # The invite may be a pipe, which can be read only once.
         parsed_invite, options = identify_peer(invite, options)
         _set_up_sidecar_logging(parsed_invite, options)
