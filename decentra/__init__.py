@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from decentra.runtime.hub_kernels import block_bitsandbytes_kernels
 from decentra.runtime.telemetry import disable_telemetry
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = ["Router", "SidecarOptions", "Swarm", "SwarmCallback", "simulate"]
 
 if TYPE_CHECKING:

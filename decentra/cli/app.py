@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from decentra import __version__
 from decentra.cli.help import INTRODUCTION, CommandGroup, RootCommandGroup
 from decentra.errors import ConfigError
 from decentra.runtime import activity
@@ -115,9 +116,9 @@ _PYTHON_LITERALS = {"True": True, "False": False, "None": None}
 
 def _print_version(is_requested: bool) -> None:
     if is_requested:
-        from decentra.config.formats import describe_installation
+        from decentra.config.formats import describe_supported_formats
 
-        print(describe_installation())
+        print(f"decentra {__version__} ({describe_supported_formats()})")
         raise typer.Exit
 
 

@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 
-from decentra import __version__
 from decentra.errors import ConfigError, VersionMismatch
 
 CURRENT_FORMAT = 14  # The format of new runs.
@@ -92,10 +91,10 @@ IMPLIED = ImpliedSettings(
 )
 
 
-def describe_installation() -> str:
-    """Returns this installation's version and the formats that it reads."""
+def describe_supported_formats() -> str:
+    """Returns a phrase that lists the formats that this installation reads."""
     *earlier, last = map(str, SUPPORTED_FORMATS)
-    return f"decentra {__version__} (reads run formats {', '.join(earlier)} and {last})"
+    return f"reads run formats {', '.join(earlier)} and {last}"
 
 
 def check_supported_format(run_format: object, where: str) -> None:
@@ -119,8 +118,8 @@ def check_supported_format(run_format: object, where: str) -> None:
         )
     if run_format not in SUPPORTED_FORMATS:
         raise VersionMismatch(
-            f"{where}: this run has format {run_format!r:.20}, which is too new for "
-            f"{describe_installation()}; {HOW_TO_UPGRADE}"
+            f"{where}: this run has format {run_format!r:.20}, which is too new for this "
+            f"installation (it {describe_supported_formats()}); {HOW_TO_UPGRADE}"
         )
 
 
