@@ -75,7 +75,7 @@ def test_a_trial_sends_nothing_and_only_the_organiser_passes_a_friend(tmp_path: 
         assert anna.wait_for_success(DEADLINE_S)["num_steps"] == 4 * STEPS_PER_SLICE
         assert friends.coverage() == [1, 0]
         pulled = cluster.run("pull", friends.run.root, tmp_path / "model")
-        assert "--to 0" in pulled["coverage_warnings"][0]
+        assert "decentra resume" in pulled["coverage_warnings"][0]
 
         cluster.run("rollback", friends.run.root, "--to", "0", "--yes")
         friends.wait_until_status_says("ben (not joined yet)")
