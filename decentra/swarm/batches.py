@@ -145,10 +145,12 @@ class BatchCursor:
         elif length and self.index >= length:
             self._num_read = length
         else:
-            if self.orders is not None and (self._has_moved or not self.index):
-                self._reordered = self.orders.restore(self.data, self.num_earlier, self.index)
-            self._has_moved = False
             epoch = self._first_epoch + self.epoch
+            if self.orders is not None and (self._has_moved or not self.index):
+                self._reordered = self.orders.restore(
+                    self.data, self.num_earlier, self.index, epoch=epoch, seed=seed
+                )
+            self._has_moved = False
             loader = self._reordered or self._loader
             batches = begin_epoch(loader, find_sampler(self.data), epoch, seed)
             self._num_read = 0

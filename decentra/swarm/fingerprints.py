@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import DataLoader, Subset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
 from decentra.models.sharing.changes import take_sample
 from decentra.models.sharing.roles import has_plain_values
@@ -49,7 +49,7 @@ def groups_in_memory(loader: object) -> Sequence[Any]:
     """
     if isinstance(loader, IN_MEMORY_TYPES):
         return list(loader)
-    if not isinstance(loader, DataLoader):
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return ()
     dataset = loader.dataset
     candidates = (
@@ -59,7 +59,7 @@ def groups_in_memory(loader: object) -> Sequence[Any]:
         dataset.tensors[0] if isinstance(dataset, TensorDataset) else dataset,
     )
     rows = next((each for each in candidates if isinstance(each, IN_MEMORY_TYPES)), ())
-    num_groups = min(NUM_DATASET_GROUPS, len(rows), len(loader))
+    num_groups = min(NUM_DATASET_GROUPS, len(rows), len(loader) - 1)  # one record is the sampler's
     return [_Rows(rows[start::num_groups]) for start in range(num_groups)]
 
 
@@ -96,12 +96,17 @@ class _Rows:
 def _rows_of(group: Any) -> Iterator[Any]:
     """Iterates over the examples of a group. Of a batch with several columns, it uses the first."""
     if isinstance(group, _Rows):
-        return iter(group.rows)
-    if isinstance(group, Mapping) and group:
-        return _rows_of(next(iter(group.values())))
-    if isinstance(group, list | tuple):
-        return iter(group[0] if group and getattr(group[0], "ndim", 0) else group)
-    return iter(group if isinstance(group, Tensor | np.ndarray) and group.ndim else [group])
+        yield from group.rows
+    elif isinstance(group, Mapping) and group:
+        yield from _rows_of(next(iter(group.values())))
+    elif isinstance(group, list | tuple):
+        yield from group[0] if group and _has_rows(group[0]) else group
+    else:
+        yield from group if _has_rows(group) else [group]
+
+
+def _has_rows(value: object) -> bool:
+    return isinstance(value, Tensor | np.ndarray) and value.ndim > 0
 
 
 def _contents(value: object, depth: int) -> Iterator[bytes]:

@@ -99,6 +99,13 @@ def shuffling_seed(loader: object, peer_seed: int, rank: int) -> int:
     return hash((peer_seed, rank))
 
 
+def sample_order(loader: DataLoader[Any], epoch: int, seed: int | None) -> bytes:
+    """Returns a fingerprint of the first indices of an epoch, without loading any example."""
+    indices = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    first = islice(begin_epoch(indices, find_sampler(loader), epoch, seed), NUM_COMPARED_INDICES)
+    return fingerprint(b"".join(map(fingerprint, first)))
+
+
 def check_reproducible(loader: object) -> None:
     """Raises ConfigError unless `begin_epoch` is known to reproduce the loader's order."""
     if problem := _find_problem(loader):
@@ -125,22 +132,12 @@ def _find_problem(loader: object) -> str | None:
     if loader.num_workers and not getattr(loader, "in_order", True):
         return "This DataLoader has in_order=False. Remove that argument"
     sampler = find_sampler(loader)
-    indices = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    if isinstance(sampler, Iterator) or not _repeats(indices, sampler):
+    if isinstance(sampler, Iterator) or sample_order(loader, 0, 0) != sample_order(loader, 0, 0):
         return (
             f"The sampler {type(sampler).__name__} does not repeat its order. Use shuffle=True, or "
             "give the sampler a set_epoch method, and shuffle with a seed based on the epoch"
         )
     return None
-
-
-def _repeats(indices: Iterable[object], sampler: object) -> bool:
-    """Returns whether two passes over the first epoch begin with the same indices."""
-    first, second = (
-        list(map(fingerprint, islice(begin_epoch(indices, sampler, 0, 0), NUM_COMPARED_INDICES)))
-        for _ in range(2)
-    )
-    return first == second
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:

@@ -14,13 +14,16 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
+from torch.utils.data import DataLoader
+
 from decentra.config import manifest_from_bytes
 from decentra.errors import ConfigError
 from decentra.runs.peer_state import MANIFEST_FILE, POSITIONS_DIR
 from decentra.runtime.ranks import Ranks
 from decentra.swarm import fingerprints
 from decentra.swarm.allowances import how_to_allow
-from decentra.swarm.fingerprints import IN_MEMORY_TYPES, RECORD_BYTES
+from decentra.swarm.fingerprints import RECORD_BYTES
+from decentra.swarm.order import sample_order
 
 ENTRY_BYTES = 8
 FIRST_FORMAT_WITH_POSITIONS = 13
@@ -62,6 +65,9 @@ class PositionFile:
 class OrderFile:
     """A file that stores, at each position, a fingerprint of the in-memory data that was there.
 
+    A pass over a `DataLoader` has only a few records: one of its sampler's order, followed by those
+    of its dataset.
+
     Each rank has its own file. A rank on a machine without the state directory records nothing.
 
     Args:
@@ -76,7 +82,9 @@ class OrderFile:
         self._path = state_dir / POSITIONS_DIR / f"{name}.order-of-rank-{rank}"
         self._allows_any_order = allows_any_order
 
-    def restore(self, loader: object, start: int, num_consumed: int) -> list[Any] | None:
+    def restore(
+        self, loader: object, start: int, num_consumed: int, *, epoch: int, seed: int | None
+    ) -> list[Any] | None:
         """Compares a pass with its earlier record, and records it.
 
         Data that has nothing in common with the record was generated anew, and is accepted.
@@ -85,6 +93,8 @@ class OrderFile:
             loader: The loader of the pass.
             start: The position of the first batch of the pass.
             num_consumed: The number of its batches that earlier steps have consumed.
+            epoch: The epoch of the pass.
+            seed: The seed of the loader's sampler.
 
         Returns:
             The loader's batches, beginning with the consumed ones, or None to keep its own order.
@@ -92,31 +102,43 @@ class OrderFile:
         Raises:
             ConfigError: The examples were shuffled differently, and the order cannot be restored.
         """
-        groups = fingerprints.groups_in_memory(loader) if self._state_dir.is_dir() else ()
-        if not groups:
+        if not self._state_dir.is_dir():
+            return None
+        groups = fingerprints.groups_in_memory(loader)
+        records = fingerprints.make_records(groups)
+        has_sampler = isinstance(loader, DataLoader)
+        if isinstance(loader, DataLoader):
+            if self._allows_any_order:
+                return None  # its sampler may have state, so it must not be iterated twice
+            records.insert(0, sample_order(loader, epoch, seed).ljust(RECORD_BYTES, b"\0"))
+        if not records:
             return None
         self._path.parent.mkdir(exist_ok=True)
         self._path.touch()
-        records = fingerprints.make_records(groups)
+        # A record beyond the consumed batches may belong to the next pass.
         earlier = self._read(start, min(num_consumed, len(records)))
         order = None
         if records[: len(earlier)] != earlier:
-            if isinstance(loader, IN_MEMORY_TYPES):
-                order = fingerprints.find_order(records, earlier)
+            order = None if has_sampler else fingerprints.find_order(records, earlier)
+            is_resampled = has_sampler and records[0] != earlier[0]
             if order is not None:
                 records = [records[index] for index in order]
-            elif not self._allows_any_order and fingerprints.has_earlier_rows(groups, earlier):
-                raise ConfigError(
-                    "the script has shuffled, split or changed its data differently than before "
-                    f"the restart, so skipping {num_consumed} batches would skip examples that "
-                    "were not trained on. Restore the earlier data, or accept this for one epoch "
-                    f"with {how_to_allow('any_order')}. To prevent it, shuffle with "
-                    "DataLoader(shuffle=True), and use a fixed seed for anything else"
-                )
+            elif is_resampled or fingerprints.has_earlier_rows(groups, earlier):
+                self._reject(num_consumed)
         with self._path.open("r+b") as file:
             file.seek(start * RECORD_BYTES)
             file.write(b"".join(records))
         return None if order is None else [groups[index] for index in order]
+
+    def _reject(self, num_consumed: int) -> None:
+        if not self._allows_any_order:
+            raise ConfigError(
+                "the script has shuffled, split or changed its data differently than before the "
+                f"restart, so skipping {num_consumed} batches would skip examples that were not "
+                "trained on. Restore the earlier data, or accept this for one epoch with "
+                f"{how_to_allow('any_order')}. To prevent it, shuffle with "
+                "DataLoader(shuffle=True), and use a fixed seed for anything else"
+            )
 
     def _read(self, start: int, count: int) -> list[bytes]:
         """Returns up to `count` records, ending at the first position that has none."""

@@ -709,7 +709,9 @@ class Swarm:
         if not self._has_warned_of_end:
             warnings.warn(f"swarm.batches yields no more batches: {self.reason}", stacklevel=3)
 
-    def _declare_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
+    def _declare_loader(
+        self, loader: Iterable[object], num_steps: int | None, batches_per_step: int
+    ) -> None:
         self._total_steps = self._total_steps or num_steps or None
         num_batches = length_of(loader)
         if self._total_steps is None and num_batches:

@@ -200,6 +200,9 @@ async def test_a_list_that_is_shuffled_anew_loses_no_batch(
         lambda: list(DataLoader([{"x": row} for row in range(120)], 10, shuffle=True)),
         lambda: DataLoader(random.sample(range(120), 120), 10),
         lambda: DataLoader(random_split(range(130), [120, 10])[0], 10, shuffle=True),
+        lambda: DataLoader(
+            range(120), 10, True, generator=torch.Generator().manual_seed(random.getrandbits(32))
+        ),
     ],
 )
 @in_event_loop
