@@ -173,7 +173,8 @@ def run_commands(
 
     for path in shards:  # the merged model takes their room on the disk
         path.unlink()
-    merge = run_measured(launcher, "pull", as_peer("pull", run, folder / "merged", "--merge"))
+    in_16_bits = ("--merge", "--dtype", "bfloat16")
+    merge = run_measured(launcher, "pull", as_peer("pull", run, folder / "merged", *in_16_bits))
     return {
         "num_params": merge.result["num_parameters"],
         "num_rounds": merge.result["num_rounds"],
