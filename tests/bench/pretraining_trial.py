@@ -202,6 +202,7 @@ def write_tokenizer(path: Path) -> None:
 def create_run(trial: Trial, run_dir: Path) -> RunDir:
     command = [sys.executable, "-m", "decentra.cli.main", "init", str(run_dir)]
     command += ["--rounds", str(trial.num_steps // trial.inner_steps), *trial.options()]
+    command += ["--set", "admission.mode=open"]  # as in a community, all peers are fully clipped
     if TOKENIZER_FILE in command:
         tokenizer_file = run_dir.with_name(TOKENIZER_FILE)
         write_tokenizer(tokenizer_file)

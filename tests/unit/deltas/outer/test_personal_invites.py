@@ -2,90 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from dataclasses import replace
 
 import pytest
 import torch
-from torch import Tensor, nn
 
-import decentra
 from decentra.config.manifest import Mode
-from decentra.runs.run_dir import RunDir
-from decentra.simulation.arms import read_initial_weights
-from decentra.simulation.swarm import CommonModel, Learner, SimulatedSwarm
 from tests.support.attacks import ATTACKS, Attack
+from tests.support.classifier_group import ALL, HIGH, LOW, Group
 
 pytestmark = pytest.mark.slow
-
-SEEDS = range(3)
-BATCH_SIZE = 8
-NUM_ROUNDS = 20
-LOW, HIGH, ALL = range(5), range(5, 10), range(10)
-
-
-@dataclass(frozen=True)
-class Group:
-    """Peers that train a classifier for three epochs, each on rows of its own classes."""
-
-    classes: Sequence[range]
-    num_rows: Sequence[int]
-    mode: Mode = "sync"
-    is_clipped: bool = True
-    is_personal: bool = True
-    format: int = 14
-    attack: Attack | None = None  # of the last peer
-
-    def accuracies(self, seed: int) -> Tensor:
-        """Returns the final accuracy on each peer's classes, in percent."""
-        torch.manual_seed(seed)
-        centres = torch.randn(10, 32)
-        model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10))
-
-        def draw(classes: range, count: int) -> tuple[Tensor, Tensor]:
-            labels = torch.tensor(classes)[torch.arange(count) % len(classes)]
-            return centres[labels] + 1.5 * torch.randn(count, 32), labels
-
-        tests = [draw(classes, 1000) for classes in self.classes]
-        learners = {}
-        for index, each in enumerate(zip(self.classes, self.num_rows, strict=True)):
-            learner = make_learner(model, *draw(*each))
-            learners[f"peer-{index}"] = replace(learner, has_personal_invite=self.is_personal)
-        if self.attack is not None:
-            learners[max(learners)] = replace(learners[max(learners)], forge=self.attack.forge)
-
-        with TemporaryDirectory() as folder:
-            settings = {"outer": {"clipping": self.is_clipped}}
-            decentra.Swarm.create(
-                folder, model, mode=self.mode, rounds=NUM_ROUNDS, settings=settings
-            )
-            run = RunDir(Path(folder))
-            manifest = run.manifest()
-            common = CommonModel(model, run.layout(manifest))
-            weights = read_initial_weights(run, manifest)
-        manifest = manifest.model_copy(update={"format": self.format})
-        SimulatedSwarm(manifest, common, weights, learners).run()
-        hits = [model(inputs).argmax(dim=1) == labels for inputs, labels in tests]
-        return 100 * torch.stack(hits).float().mean(dim=1)
-
-    def all_accuracies(self) -> Tensor:
-        """Returns the accuracies as [seeds, peers]."""
-        return torch.stack([self.accuracies(seed) for seed in SEEDS])
-
-
-def make_learner(model: nn.Module, inputs: Tensor, labels: Tensor) -> Learner:
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
-    batches = [rows for _ in range(3) for rows in torch.randperm(len(labels)).split(BATCH_SIZE)]
-
-    def step(number: int) -> None:
-        optimizer.zero_grad()
-        rows = batches[number]
-        nn.functional.cross_entropy(model(inputs[rows]), labels[rows]).backward()
-        optimizer.step()
-
-    return Learner(step, len(batches))
 
 
 @pytest.mark.parametrize(("mode", "num_peers"), [("sync", 3), ("sync", 5), ("async", 3)])
