@@ -18,7 +18,6 @@ from decentra.errors import ConfigError
 from decentra.runs.identity import identify
 from decentra.runs.loading import print_adoption_notice
 from decentra.runs.peer_state import expected_share_size
-from decentra.runs.sft_arguments import wants_output_dir
 from decentra.train import Run, fetch_run
 from decentra.train.rows.public import PublicRows
 from decentra.train.trainer import ENDLESS_STEPS, PretrainingTrainer, SwarmTrainer
@@ -79,10 +78,6 @@ def make_trainer(
     if "num_train_epochs" not in peer.sft:
         defaults["max_steps"] = ENDLESS_STEPS
     arguments = defaults | run.arguments(rows, overrides, plan)
-    if wants_output_dir(arguments):
-        print(
-            f"the Trainer's logs and checkpoints go to {arguments['output_dir']}", file=sys.stderr
-        )
     trainer_class = PretrainingTrainer if run.manifest.has_pretraining_loss else SwarmTrainer
     return trainer_class(
         model=run.model(plan=plan),

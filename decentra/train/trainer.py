@@ -32,6 +32,7 @@ from decentra.models.moe.experts import unfreeze_experts
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
 from decentra.runs.cache import run_state_dir
+from decentra.runs.sft_arguments import wants_output_dir
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.runtime.units import pluralise
@@ -116,6 +117,8 @@ class SwarmTrainer(SFTTrainer):
         is_pretrained = run.manifest.model.is_pretrained
         usual_weight = routers.balancing_weight(self.model.config, is_pretrained=is_pretrained)
         self._balancing_weight: float = usual_weight if chosen_weight is None else chosen_weight
+        if wants_output_dir(self.args.to_dict()):
+            activity.print_line(f"the Trainer's logs and checkpoints go to {self.args.output_dir}")
         self.manifest = run.manifest
         self.plan = plan
         self.stream = stream
