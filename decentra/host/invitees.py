@@ -59,8 +59,9 @@ def _describe_pending(run: RunDir, invitees: Sequence[log.Participant], error: E
     names = ", ".join(invitee.name for invitee in invitees)
     start_command = shell_command("decentra", "host", run.root)
     problem = "is not responding" if isinstance(error, Unreachable) else f"refused ({error})"
+    upgrade = "" if isinstance(error, Unreachable) else ", with this version of decentra"
     return (
-        f"The host {problem}. Each round waits for {names} after the next start of: "
+        f"The host {problem}. Each round waits for {names} after its next start{upgrade}: "
         f"{start_command}\nIf the host is on another machine, invite again when it is reachable."
     )
 

@@ -107,8 +107,9 @@ def check_may_read(state: RunState, invite: str, max_uses: int) -> None:
         return
     raise Refused(
         f"this invite is {'used up' if is_spent else 'closed'}, and works only on the machine of a "
-        "peer that has joined with it. To read the run from here, ask the organiser for an "
-        "observer invite: decentra invite RUN_DIR --role observer"
+        "peer that has joined with it. If this is that peer, upgrade decentra and pass its --dir. "
+        "To read the run from here, ask the organiser for an observer invite: "
+        "decentra invite RUN_DIR --role observer"
     )
 
 
