@@ -89,7 +89,7 @@ def describe_roster(guests: Guests, state: RunState, invitees: Sequence[str] = (
     new_names = _new_names([*guests.names, *invitees], state)
     awaited = [participant.name for participant in roster.expected(state)] + new_names
     num_expected = stop.peers or (0 if guests.names else DEFAULT_PEERS)
-    num_unnamed = num_expected - len(state.participants) - len(new_names)
+    num_unnamed = num_expected - len(roster.undismissed(state)) - len(new_names)
     if num_unnamed > 0 and not state.may_merge:
         trainers = "1 trainer" if num_unnamed == 1 else f"{num_unnamed} trainers"
         awaited.append(f"{trainers} of any name (init --peers)")

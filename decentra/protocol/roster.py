@@ -35,6 +35,11 @@ def is_dismissed(state: RunState, participant: log.Participant) -> bool:
     return member.peer in state.revoked or member.role is not Role.TRAINER
 
 
+def undismissed(state: RunState) -> list[log.Participant]:
+    """Returns the participants that can still train, including those that are excused."""
+    return [each for each in state.participants.values() if not is_dismissed(state, each)]
+
+
 def expired_invites(state: RunState, wall_s: float) -> list[str]:
     """Returns the unused invites of participants that have expired but are not closed yet."""
     unused = [each for each in state.participants.values() if not state.member_named(each.name)]
@@ -67,8 +72,7 @@ def with_invitee(state: RunState, invitee: log.Participant) -> log.Participant |
 
 def expected(state: RunState) -> list[log.Participant]:
     """Returns the participants that are expected to contribute to the current round."""
-    unexcused = [each for each in state.participants.values() if not each.is_excused]
-    return [participant for participant in unexcused if not is_dismissed(state, participant)]
+    return [participant for participant in undismissed(state) if not participant.is_excused]
 
 
 def awaited(state: RunState, delivered: Collection[PeerId]) -> list[log.Participant]:

@@ -63,7 +63,9 @@ class Clock:
 
     def due_start(self) -> log.Started | None:
         """Returns the entry that releases the startup barrier once enough trainers have joined."""
-        return None if self.state.may_merge or self._num_missing() else log.Started()
+        # An invitee does not count before it joins, because its invite may yet be closed.
+        is_due = not self.state.may_merge and not self._num_missing(counts_invitees=False)
+        return log.Started() if is_due else None
 
     def due_excuse(self, now: float) -> log.Participant | None:
         """Returns an entry that excuses an offline participant whose timeout has expired.
@@ -113,14 +115,16 @@ class Clock:
 
     # ------------------------------------------------------------ Awaited participants
 
-    def _num_missing(self) -> int:
-        """Returns how many more trainers must join before the run can start."""
+    def _num_missing(self, *, counts_invitees: bool = True) -> int:
+        """Returns how many more trainers the run needs to start, by default beyond its invitees."""
         state = self.state
         if state.may_merge or state.is_stopping:
             return 0
         num_known = len(self.membership.active_trainers())
         if state.manifest.is_sync:
-            num_known = len(state.participants)
+            known = roster.undismissed(state)
+            settled = [each for each in known if each.data_size or each.is_excused]
+            num_known = len(known if counts_invitees else settled)
         return max(0, (state.manifest.stop.peers or DEFAULT_PEERS) - num_known)
 
     def _awaited(self) -> list[log.Participant]:

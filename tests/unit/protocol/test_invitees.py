@@ -45,6 +45,13 @@ def test_an_invitee_does_not_lower_the_number_of_expected_peers() -> None:
     assert "ben (not joined yet), 1 more" in coordinator.waits_for(0.0)
 
 
+@pytest.mark.parametrize("order", [log.InviteClosed("first"), log.Revocation("first", "")])
+def test_a_withdrawn_invite_does_not_count_as_an_expected_peer(order: Order) -> None:
+    coordinator = sync_run(log.Participant("ada", "second"), BEN, order)
+    assert not coordinator.state.may_merge
+    assert "ada (not joined yet), 1 more" in coordinator.waits_for(0.0)
+
+
 @pytest.mark.parametrize(
     "order",
     [RosterOrder(excused=("ben",)), log.InviteClosed("first"), log.Revocation("first", "")],
