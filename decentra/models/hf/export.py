@@ -40,6 +40,7 @@ from decentra.hub.files import (
 )
 from decentra.hub.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
 from decentra.models.hf import sentence_models, transformers_internals
+from decentra.models.hf.base_location import record_base
 from decentra.models.hf.classes import is_transformers_model
 from decentra.models.hf.injected_adapters import injected_adapters, split_state
 from decentra.models.hf.pretrained import (
@@ -364,11 +365,12 @@ def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None
         sanitiser.write(folder, files)
         return None
 
-    adapter_config = export_adapter_config(files.pop(ADAPTER), model_config, base)
+    name = None if base is None else record_base(folder, base)
+    adapter_config = export_adapter_config(files.pop(ADAPTER), model_config, name)
     files[ADAPTER_CONFIG] = json.dumps(adapter_config, indent=2).encode()
     files.pop(CONFIG_FILE, None)  # otherwise transformers would treat the folder as a full model
     sanitiser.write(folder, files)
-    return adapter_config["base_model_name_or_path"] or ""
+    return base if name != base else adapter_config["base_model_name_or_path"] or ""
 
 
 def with_older_rope_keys(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -34,6 +34,7 @@ from decentra.hub.files import (
 )
 from decentra.hub.limits import run_with_limits
 from decentra.models.hf import transformers_internals
+from decentra.models.hf.base_location import recorded_base
 from decentra.models.hf.quantization import keep_differentiable, prepare_loading
 
 if TYPE_CHECKING:
@@ -493,7 +494,7 @@ def load_adapter_config(folder: Path) -> LoraConfig:
     """Returns the PEFT configuration in an adapter's folder.
 
     If `decentra pull` saved the base model inside the folder, the configuration refers to that
-    copy, wherever the folder is now.
+    copy, wherever the folder is now. Another local base model gets its recorded full path.
 
     Raises:
         ConfigError: If the configuration is missing or PEFT rejects it.
@@ -507,6 +508,8 @@ def load_adapter_config(folder: Path) -> LoraConfig:
         is_local = named.name == BASE_FOLDER and not values.get("revision")
         if is_local and (folder / sanitiser.BASE_CONFIG).is_file():
             values["base_model_name_or_path"] = str((folder / BASE_FOLDER).absolute())
+        elif recorded := recorded_base(folder, str(values.get("base_model_name_or_path"))):
+            values["base_model_name_or_path"] = recorded
         return cast("LoraConfig", get_peft_config(values))
     except (OSError, ValueError, TypeError) as error:
         raise ConfigError(f"{folder}: PEFT cannot load it: {str(error).strip()[:500]}") from None

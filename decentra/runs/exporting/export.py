@@ -9,7 +9,6 @@ configuration and a model card. The run itself is not modified.
 from __future__ import annotations
 
 import asyncio
-import os
 import warnings
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -27,6 +26,7 @@ from decentra.devices.memory import check_resources
 from decentra.errors import ConfigError
 from decentra.hub.files import BASE_FOLDER, SHARD_BYTES
 from decentra.hub.sanitiser import BASE_CONFIG
+from decentra.models.hf.base_location import relative_name
 from decentra.models.hf.dtypes import parse_dtype
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE, copy_model
 from decentra.models.hf.format_file import write_prompt_format
@@ -334,13 +334,9 @@ async def _provide_base_model(reader: RunReader, options: _PullOptions, folder: 
 def path_of_base(target: Path) -> str:
     """Returns the path by which an adapter in `target` names the base model inside its folder.
 
-    An absolute path usually contains the login name, and the folder may be published. PEFT resolves
-    the path against the working directory. `load_adapter_config` looks inside the folder instead.
+    `load_adapter_config` finds that base model wherever the folder is.
     """
-    path = target.relative_to(Path.cwd()) if target.is_relative_to(Path.cwd()) else target
-    if path.is_absolute() or os.path.basename(os.path.expanduser("~")) in path.parts:
-        path = Path(target.name)
-    return f"./{(path / BASE_FOLDER).as_posix()}"  # without "./", it could be a name on the Hub
+    return f"{relative_name(target)}/{BASE_FOLDER}"
 
 
 async def export_merged(

@@ -246,6 +246,26 @@ def test_the_path_of_the_base_has_no_login_name(
     assert path_of_base(tmp_path / "mkeller/tuned") == "./tuned/base"
 
 
+def test_an_adapter_hides_the_login_name_in_the_path_of_its_base(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = tmp_path / "mkeller"
+    base = pretrained(home / "models/small")
+    run = finetuning_run(tmp_path, base)
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.chdir(home)
+    folder = home / "tuned"
+    folder.mkdir()
+    write_result(folder, with_state(run, random_state(run)), str(base))
+    assert not [file for file in folder.iterdir() if b"mkeller" in file.read_bytes()]
+    expected = logits(peft.AutoPeftModelForCausalLM.from_pretrained(folder))
+
+    monkeypatch.chdir(tmp_path)
+    torch.testing.assert_close(logits(load_for_inference(folder)), expected, atol=1e-4, rtol=1e-3)
+    monkeypatch.chdir(base)
+    assert Path(path_of_base(folder)).resolve() == folder / "base"
+
+
 def test_the_card_has_no_links_from_the_run(tmp_path: Path) -> None:
     training = TrainingRecord(stages=["Stage 1: on http://nas.home:8000/s3cret/. Trained: 5."])
     write_card(tmp_path, ModelCard(description="See https://nas.home/s3cret", training=training))
