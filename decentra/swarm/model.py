@@ -133,10 +133,10 @@ class TrainerModel(SharedModel):
             self.tensors.check_unshared()
         is_update = not {"shift", "load"}.isdisjoint(transfers.values())
         if is_update:
-            self.copies.before_update()
+            self.copies.updates.before_update()
         self._transfer_all(transfers, ranks)
         if is_update:
-            self.copies.after_update()
+            self.copies.updates.after_update()
             self._forget_curvature()
 
     def end_evaluation(self, fragments: Collection[FragmentId], ranks: Ranks) -> None:

@@ -59,6 +59,35 @@ class HiddenMasterSgd(Optimizer):
             weight.copy_(master.view_as(weight) / scale)
 
 
+class AnchoredSgd(Optimizer):
+    """Keeps its initial weights. It measures the distance to them, and may also return to them."""
+
+    def __init__(self, parameters: Any, pull: float) -> None:
+        super().__init__(parameters, {"pull": pull})
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for weight in self.param_groups[0]["params"]:
+            initial = self.state[weight].setdefault("initial", weight.clone())
+            lr = 0.01 / (1 + (weight - initial).norm())
+            weight.lerp_(initial, self.defaults["pull"]).sub_(lr * weight.grad)
+
+
+class RestoringSgd(torch.optim.SGD):
+    """Saves and restores the weights within each step, as SAM does."""
+
+    def __init__(self, parameters: Any, rho: float) -> None:
+        super().__init__(parameters, lr=0.1)
+        self._rho = rho
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for weight in self.param_groups[0]["params"]:
+            self.state[weight]["old"] = weight.clone()
+            weight.add_(weight.grad, alpha=self._rho).copy_(self.state[weight]["old"])
+        super().step()
+
+
 class InPlaceSgd(torch.optim.SGD):
     """Is not known to update its parameters in place, but does."""
 
@@ -73,7 +102,7 @@ def make_model() -> nn.Module:
 async def train_two_rounds(
     folder: Path, model: nn.Module, optimizer: Optimizer, **options: Any
 ) -> None:
-    """Makes steps before and after an update that moves all weights."""
+    """Makes steps before and after two updates that move all weights."""
 
     def step() -> None:
         optimizer.zero_grad()
@@ -88,9 +117,10 @@ async def train_two_rounds(
     async with paired(model, layout, optimizer, **options) as pair:
         pair.step = step
         await in_thread(train)
-        pair.put("shift", torch.full((layout[DENSE].num_elements,), 0.5))
-        await pair.settle()
-        await in_thread(train)
+        for _ in range(2):
+            pair.put("shift", torch.full((layout[DENSE].num_elements,), 0.5))
+            await pair.settle()
+            await in_thread(train)
         assert pair.loop.num_steps > 2 * NUM_STEPS
 
 
@@ -104,6 +134,38 @@ async def test_a_copy_in_the_state_is_refused(
     optimizer = CopyingSgd(model.parameters(), copy_step, dtype)
     with pytest.raises(ConfigError, match=r"CopyingSgd keeps its own copy .*weight_copies"):
         await train_two_rounds(tmp_path, model, optimizer)
+
+
+@in_event_loop
+async def test_a_copy_is_refused_only_if_the_weights_return_to_it(tmp_path: Path) -> None:
+    for kind, setting in [(RestoringSgd, 0.05), (AnchoredSgd, 0.0)]:
+        model = make_model()
+        await train_two_rounds(tmp_path / kind.__name__, model, kind(model.parameters(), setting))
+    model = make_model()
+    with pytest.raises(ConfigError, match="AnchoredSgd keeps its own copy"):
+        await train_two_rounds(tmp_path / "pulled", model, AnchoredSgd(model.parameters(), 0.1))
+
+
+@pytest.mark.parametrize("lr", [0.6, 0.9, 1.0])
+@in_event_loop
+async def test_large_steps_to_the_own_optimum_are_accepted(tmp_path: Path, lr: float) -> None:
+    torch.manual_seed(0)
+    model = nn.Linear(32, 1, bias=False)
+    optimizer = InPlaceSgd(model.parameters(), lr=lr)
+
+    def step() -> None:
+        (model.weight - 1 - 0.01 * torch.randn(32)).square().sum().div(2).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    async with paired(model, layout_of(model, tmp_path), optimizer) as pair:
+        pair.step = step
+        for _ in range(4):
+            pair.put("shift", torch.randn(32))
+            await pair.settle()
+            for _ in range(NUM_STEPS):
+                await in_thread(step)
+    assert torch.allclose(model.weight, torch.ones(32), atol=0.1)
 
 
 @in_event_loop

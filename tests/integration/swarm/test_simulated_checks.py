@@ -20,6 +20,12 @@ class AnchoredSgd(torch.optim.SGD):
         super().__init__(parameters)
         self.anchors = [each.detach().clone() for each in self.param_groups[0]["params"]]
 
+    @torch.no_grad()
+    def step(self) -> None:
+        for weight, anchor in zip(self.param_groups[0]["params"], self.anchors, strict=True):
+            weight.lerp_(anchor, 0.5)
+        super().step()
+
 
 def counting_loss(model: nn.Module, batch: list[Tensor]) -> Tensor:
     model.counts += 1
