@@ -6,7 +6,8 @@ synchronous run validates the global model in a few rounds to select its final m
 Limitations:
 - A `Trainer` may miss validation rounds if it selects its own best checkpoint, has several
   `eval_dataset`s, or makes only one step per round.
-- A `Trainer` cannot resume in the middle of a streaming dataset.
+- A `Trainer` cannot resume in the middle of a streaming dataset, so a synchronous run accepts one
+  only with `allow=["any_order"]`.
 - A `Trainer` cannot load its own checkpoints into an MoE from `fetch_run`. Joining again loads the
   global model instead.
 """
@@ -142,7 +143,8 @@ class SwarmCallback(TrainerCallback):
             self._first_step = self.swarm.next_step
             step = self._first_step % state.max_steps  # `decentra resume` repeats the schedule
             try:
-                resume_rows(step, args, state, loader, self.swarm.seed)
+                seed, needs_order = self.swarm.seed, self.swarm.needs_order
+                resume_rows(step, args, state, loader, seed, needs_order=needs_order)
                 resume_schedule(step, state, kwargs["lr_scheduler"])
             except ConfigError:
                 self.swarm.leave()

@@ -11,7 +11,6 @@ could cancel it by subtracting two deltas.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Iterator, MappingView, Sequence
 from itertools import chain, count, islice, repeat
 from typing import Any, TypeVar
@@ -23,7 +22,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from decentra.errors import ConfigError
 from decentra.swarm.allowances import how_to_allow
-from decentra.swarm.fingerprints import fingerprint
+from decentra.swarm.fingerprints import fingerprint, is_instance
 
 Item = TypeVar("Item")
 
@@ -35,7 +34,7 @@ _ORDERED_TYPES = (Sequence, Tensor, np.ndarray, dict, MappingView, count, repeat
 def without_progress_bars(loader: Iterable[Item]) -> Iterable[Item]:
     """Returns the iterable that tqdm wraps, or the loader itself if it is not a progress bar."""
     bar: Any = loader
-    return without_progress_bars(bar.iterable) if _is_instance(bar, "tqdm", "tqdm") else loader
+    return without_progress_bars(bar.iterable) if is_instance(bar, "tqdm", "tqdm") else loader
 
 
 def sampler_owner(loader: object) -> Any:
@@ -119,7 +118,7 @@ def check_reproducible(loader: object) -> None:
 def _find_problem(loader: object) -> str | None:
     if not isinstance(loader, DataLoader):
         is_indexed = hasattr(loader, "__getitem__") and not hasattr(loader, "__iter__")
-        is_table = _is_instance(loader, "datasets", "Dataset")
+        is_table = is_instance(loader, "datasets", "Dataset")
         if isinstance(loader, _ORDERED_TYPES) or is_indexed or is_table:
             return None
         return (
@@ -138,8 +137,3 @@ def _find_problem(loader: object) -> str | None:
             "give the sampler a set_epoch method, and shuffle with a seed based on the epoch"
         )
     return None
-
-
-def _is_instance(value: object, module: str, name: str) -> bool:
-    """Like `isinstance`, for a class of an optional library that need not be imported."""
-    return isinstance(value, getattr(sys.modules.get(module), name, ()))

@@ -119,11 +119,12 @@ class OrderFile:
         earlier = self._read(start, min(num_consumed, len(records)))
         order = None
         if records[: len(earlier)] != earlier:
-            order = None if has_sampler else fingerprints.find_order(records, earlier)
+            if isinstance(loader, fingerprints.IN_MEMORY_TYPES):
+                order = fingerprints.find_order(records, earlier)
             is_resampled = has_sampler and records[0] != earlier[0]
             if order is not None:
                 records = [records[index] for index in order]
-            elif is_resampled or fingerprints.has_earlier_rows(groups, earlier):
+            elif is_resampled or fingerprints.has_moved_rows(groups, records, earlier):
                 self._reject(num_consumed)
         with self._path.open("r+b") as file:
             file.seek(start * RECORD_BYTES)

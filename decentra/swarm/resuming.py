@@ -56,7 +56,13 @@ class ResumedSampler(Sampler[int]):
 
 
 def resume_rows(
-    step: int, args: TrainingArguments, state: TrainerState, loader: Any, seed: int
+    step: int,
+    args: TrainingArguments,
+    state: TrainerState,
+    loader: Any,
+    seed: int,
+    *,
+    needs_order: bool = True,
 ) -> None:
     """Makes a `Trainer`'s loader start at the data of `step`. Call it before the first batch.
 
@@ -66,12 +72,14 @@ def resume_rows(
         state: The trainer's state, which may come from a checkpoint of an earlier or later step.
         loader: The trainer's loader, as prepared by accelerate.
         seed: The seed for a sampler that would otherwise shuffle differently in each process.
+        needs_order: If False, a loader that cannot be positioned is left as it is.
 
     Raises:
-        ConfigError: The loader cannot be positioned at that step.
+        ConfigError: The loader cannot be positioned at that step, or could not be after a restart.
     """
     if not _has_repeatable_order(loader):
-        _check_place_in_stream(step, args, state)
+        if needs_order:
+            _check_place_in_stream(step, args, state)
         return
     epoch, num_skipped_steps = divmod(step, steps_per_epoch(args, loader))
     if epoch < state.global_step // steps_per_epoch(args, loader):
@@ -136,13 +144,14 @@ def _has_repeatable_order(loader: Any) -> bool:
 
 
 def _check_place_in_stream(step: int, args: TrainingArguments, state: TrainerState) -> None:
-    if step == state.global_step:
-        return
+    if 0 < step == state.global_step:
+        return  # the Trainer itself skips to its checkpoint
     rows_per_step = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
     rows = f"list(itertools.islice(stream, {state.max_steps * rows_per_step}))"
     raise ConfigError(
-        f"the run resumes at this peer's step {step}, but decentra cannot skip rows in a "
+        "a synchronous run resumes by position after a restart, but decentra cannot skip rows in a "
         "streaming dataset or an unknown sampler. Pass the Trainer "
         f"train_dataset=datasets.Dataset.from_list({rows}), and set the training argument "
-        'train_sampling_strategy="sequential"'
+        'train_sampling_strategy="sequential". If a restart may repeat some rows and omit others, '
+        'use SwarmCallback(..., allow=["any_order"])'
     )

@@ -139,7 +139,8 @@ class Swarm:
             its scale is reset when the peer resumes after a pause for persistent overflows.
         allow: The checks to switch off. Each of them otherwise raises `ConfigError`.
 
-            - "any_order": `batches` accepts a loader whose order may change after a restart.
+            - "any_order": A sync run accepts a loop or loader that may not resume at the right
+              example after a restart or a rollback.
             - "different_layers": Layer settings and non-persistent buffers may differ from the
               organiser's.
             - "unshared_changes": Training may change tensors that are neither shared nor personal.
@@ -230,6 +231,7 @@ class Swarm:
         # The step offset is `next_step - num_steps`, and changes after a restart or a rollback.
         # This is the last offset reported to the loop, or None once `batches` tracks it.
         self._followed_offset: int | None = 0
+        self._last_asked_at: int | None = None  # `num_steps` when the loop last read `next_step`
         self._epoch_steps: int | None = None  # set if the loop calls `batches` once per epoch
 
     @staticmethod
@@ -336,10 +338,13 @@ class Swarm:
         """The zero-based index of this peer's next step. Available after `join`.
 
         In a sync run, the current round determines the index. A restarted peer therefore does not
-        start at 0, and the index decreases when the organiser rolls the run back.
+        start at 0, and the index decreases when the organiser rolls the run back. Unless the
+        loop uses `batches`, its next step then raises `ConfigError` if it has not read this index.
         """
         if self._followed_offset is not None:
             self._followed_offset = self._session.pace.step_offset
+        if self._session.channel.is_open:
+            self._last_asked_at = self.num_steps
         return self._next_step
 
     @property
@@ -714,8 +719,13 @@ class Swarm:
     ) -> None:
         self._total_steps = self._total_steps or num_steps or None
         num_batches = length_of(loader)
-        if self._total_steps is None and num_batches:
-            self._steps_per_epoch = self._steps_per_epoch or num_batches / batches_per_step
+        if self._total_steps is None and num_batches and self._steps_per_epoch is None:
+            self._steps_per_epoch = num_batches / batches_per_step
+            if self._sliced_steps is not None and not self.is_over:
+                self._tell(
+                    f"this swarm.batches call is the whole run: {self._sliced_steps} steps. If the "
+                    "loop calls it once per epoch, use Swarm(..., total_steps=epochs * len(loader))"
+                )
         num_rows = length_of(getattr(without_progress_bars(loader), "dataset", None))
         self._figures.update(num_rows=self._figures.stats.num_rows or num_rows)
 
@@ -942,11 +952,7 @@ class Swarm:
         if self._lacks_total:
             raise ConfigError(LACKS_TOTAL)
         if self._followed_offset not in (None, session.pace.step_offset):
-            self._followed_offset = session.pace.step_offset
-            self._tell(
-                f"the run resumes at this peer's step {self._next_step} of {self._sliced_steps}. "
-                "If the loop counts its own steps, start at swarm.next_step, with that step's data"
-            )
+            self._check_own_position()
         if optimizer := next(iter(self._model.optimizers), None):
             self.log({"learning_rate": optimizer.param_groups[0].get("lr") or 0.0})
         self._model.copies.after_step()
@@ -970,6 +976,33 @@ class Swarm:
                 session.after_step(self._counter.num_steps)
         self._model.copies.before_step()
         self._model.writes.sample_after_step(is_last=self.is_over)
+
+    def _check_own_position(self) -> None:
+        """Handles a move of the run that a loop without `batches` has not followed.
+
+        Raises:
+            ConfigError: The loop would repeat some examples, and never train on others.
+        """
+        pace = self._session.pace
+        total = self._sliced_steps
+        if self.num_steps:  # a move forwards only skips the rounds that this peer has missed
+            is_misplaced = pace.step_offset < (self._followed_offset or 0)
+        else:
+            is_misplaced = total is not None and pace.step_offset % total > pace.num_missed_steps
+        self._followed_offset = pace.step_offset
+        moved = f"the run resumes at this peer's step {self._next_step} of {total}"
+        has_asked = self._last_asked_at == self.num_steps
+        if is_misplaced and self._needs_order and not has_asked and not self.is_over:
+            raise ConfigError(
+                f"{moved}, but the loop has not moved to that step, so it would never train on "
+                "some examples. Loop over swarm.batches(loader), or start at swarm.next_step with "
+                "that step's data. Then restart the script; the run waits for this peer. If the "
+                f"order of the examples does not matter, use {how_to_allow('any_order')}"
+            )
+        self._tell(
+            f"{moved}. If the loop counts its own steps, start at swarm.next_step, with that "
+            "step's data"
+        )
 
     def _check_first_step(self) -> None:
         self._model.tensors.check_shared()
@@ -1076,6 +1109,7 @@ class Swarm:
 
     def _close(self, timeout_s: float | None) -> None:
         self._hooks.close()
+        self._model.copies.updates.close()
         with activity.step("leaving the run"):
             self._session.close(timeout_s)
 

@@ -86,6 +86,11 @@ class TrainerSwarm(Swarm):
         """The breakdown of training time by activity."""
         return self._session.time_sheet
 
+    @property
+    def needs_order(self) -> bool:
+        """Whether a sync run must be able to resume at the right example."""
+        return self._needs_order
+
     def report_epochs(self, steps_per_epoch: float) -> None:
         """Reports the number of epochs that this peer has trained in a sync run."""
         self.figures.update(epochs=self._num_trained_steps / steps_per_epoch)
@@ -148,8 +153,10 @@ class TrainerSwarm(Swarm):
         return has_held
 
     def begin_step(self) -> None:
-        """Suppresses the warning about a lost step if the run has already ended.
+        """Marks the start of a `Trainer`'s step, which causes no warning if the run has ended.
 
-        A `Trainer` cannot be stopped between two steps, so one extra step is expected.
+        A `Trainer` cannot be stopped between two steps, so one extra step is expected. Its
+        callback follows the run's position, so `Swarm` need not check that.
         """
+        self._followed_offset = None
         self._has_warned_of_end |= self.is_over

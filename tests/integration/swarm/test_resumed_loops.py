@@ -6,6 +6,8 @@ import json
 import random
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from itertools import chain, cycle, islice, pairwise
 from pathlib import Path
@@ -19,10 +21,12 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import (
     BatchSampler,
+    ConcatDataset,
     DataLoader,
     DistributedSampler,
     IterableDataset,
     RandomSampler,
+    Subset,
     random_split,
 )
 from tqdm import tqdm
@@ -74,6 +78,27 @@ class UnseededSampler:
 
     def __iter__(self) -> Iterator[int]:
         return iter(random.sample(range(30), 30))
+
+
+class NoisyDataset:
+    """Augments its rows, which it may shuffle itself or through indices."""
+
+    def __init__(self, shuffles: str = "") -> None:
+        self.is_flipped = [random.random() < 0.5 for _ in range(120)]
+        self.rows = random.sample(range(120), 120) if shuffles == "rows" else list(range(120))
+        self.partners = torch.randperm(120)
+        if shuffles == "indices":
+            self.indices = torch.randperm(120)
+
+    def __len__(self) -> int:
+        return 120
+
+    def __getitem__(self, index: int) -> float:
+        return self.rows[getattr(self, "indices", range(120))[index]] + random.random()
+
+
+def table() -> Dataset:
+    return Dataset.from_dict({"x": list(range(120))})
 
 
 async def move_to(pair: Pair, step: int) -> None:
@@ -199,6 +224,11 @@ async def test_a_list_that_is_shuffled_anew_loses_no_batch(
         lambda: torch.randperm(120).split(10),
         lambda: list(DataLoader([{"x": row} for row in range(120)], 10, shuffle=True)),
         lambda: DataLoader(random.sample(range(120), 120), 10),
+        lambda: DataLoader(table().shuffle(random.getrandbits(32)), 10),
+        lambda: table().select(range(12)).shuffle(random.getrandbits(32)),
+        lambda: DataLoader(NoisyDataset("rows"), 10),
+        lambda: DataLoader(NoisyDataset("indices"), 10),
+        lambda: DataLoader(ConcatDataset([range(40), Subset(NoisyDataset("rows"), range(80))]), 10),
         lambda: DataLoader(random_split(range(130), [120, 10])[0], 10, shuffle=True),
         lambda: DataLoader(
             range(120), 10, True, generator=torch.Generator().manual_seed(random.getrandbits(32))
@@ -218,12 +248,60 @@ async def test_a_restart_with_rows_in_other_batches_is_an_error_unless_allowed(
     assert len(rows) == 12
 
 
+@pytest.mark.parametrize(
+    "make_loader",
+    [
+        lambda: list(torch.randn(12, 4, 8)),
+        lambda: DataLoader(NoisyDataset(), 10, shuffle=True),
+        lambda: DataLoader(ConcatDataset([list(torch.arange(60.0)), torch.randn(60)]), 10),
+        lambda: DataLoader(table().shuffle(0).with_transform(lambda _: {"x": torch.rand(10)}), 10),
+    ],
+)
 @in_event_loop
-async def test_a_restart_accepts_newly_generated_data(tmp_path: Path) -> None:
-    def batches_of(swarm: Swarm) -> Iterator[Any]:
-        return swarm.batches(list(torch.randn(12, 4, 8)))
+async def test_a_restart_accepts_newly_generated_or_augmented_data(
+    tmp_path: Path, make_loader: Callable[[], Iterable[Any]]
+) -> None:
+    rows = await rows_around_restarts(tmp_path, lambda swarm: swarm.batches(make_loader()), 8)
+    assert len(rows) == 12
 
-    assert len(await rows_around_restarts(tmp_path, batches_of, 5)) == 12
+
+@pytest.mark.parametrize(
+    ("offsets", "num_missed", "remedy", "is_refused"),
+    [
+        ([4], 0, "", True),  # a restart
+        ([0, -1], 0, "", True),  # a rollback
+        ([4, 2], 0, "next_step", False),
+        ([4, 2], 0, "any_order", False),
+        ([4, 8], 4, "", False),  # a peer that joins late, and then misses a round
+        ([12], 0, "", False),  # a run that was extended
+    ],
+)
+@in_event_loop
+async def test_a_loop_without_batches_must_follow_the_run(
+    tmp_path: Path, offsets: list[int], num_missed: int, remedy: str, is_refused: bool
+) -> None:
+    layout = layout_of(one_weight(), tmp_path)
+    allow = [remedy] if remedy == "any_order" else []
+    async with paired(one_weight(), layout, total_steps=12, allow=allow) as pair:
+        with pytest.raises(ConfigError, match="next_step") if is_refused else nullcontext():
+            for mark, offset in enumerate(offsets, start=1):
+                pace = Pace(budget_epochs=1.0, step_offset=offset, num_missed_steps=num_missed)
+                pair.proxy.set_pace(replace(pace, num_rounds=mark))
+                await in_thread(pair.loop.wait_until, lambda n=mark: pair.loop.num_rounds == n)
+                if remedy == "next_step":
+                    assert pair.loop.next_step == offset + pair.loop.num_steps
+                await in_thread(pair.step)
+        assert pair.loop.num_steps == len(offsets) - is_refused
+
+
+@in_event_loop
+async def test_a_call_that_sets_the_length_of_the_run_says_so(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with paired(one_weight(), layout_of(one_weight(), tmp_path)) as pair:
+        await move_to(pair, 0)
+        await in_thread(next, pair.loop.batches(range(4)))
+    assert "the whole run: 12 steps" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("restarts", [(3,), (4, 8), (5, 11)])
@@ -434,12 +512,14 @@ class RowReader(nn.Sequential):
 
 
 class GoToStep(TrainerCallback):
-    def __init__(self, step: int) -> None:
+    def __init__(self, step: int, *, needs_order: bool) -> None:
         self.step = step
+        self.needs_order = needs_order
         self.record: list[tuple[list[int], float]] = []
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        resume_rows(self.step, args, state, parts["train_dataloader"], seed=1)
+        loader = parts["train_dataloader"]
+        resume_rows(self.step, args, state, loader, seed=1, needs_order=self.needs_order)
         resume_schedule(self.step, state, parts["lr_scheduler"])
 
     def on_optimizer_step(self, *_: Any, **parts: Any) -> None:
@@ -448,7 +528,13 @@ class GoToStep(TrainerCallback):
 
 
 def steps_from(
-    step: int, folder: Path, checkpoint: int = 0, *, is_stream: bool = False, **arguments: Any
+    step: int,
+    folder: Path,
+    checkpoint: int = 0,
+    *,
+    is_stream: bool = False,
+    needs_order: bool = True,
+    **arguments: Any,
 ) -> list[tuple[list[int], float]]:
     """Returns the rows and the rate of each step, in three epochs of three steps."""
     args = TrainingArguments(
@@ -463,7 +549,7 @@ def steps_from(
     )
     rows = Dataset.from_dict({"input_ids": [[number] for number in range(9)]})
     dataset = rows.to_iterable_dataset() if is_stream else rows
-    callback = GoToStep(step)
+    callback = GoToStep(step, needs_order=needs_order)
     trainer = Trainer(RowReader(), args, train_dataset=dataset, callbacks=[callback])
     trainer.train(str(folder / f"checkpoint-{checkpoint}") if checkpoint else None)
     return callback.record
@@ -491,7 +577,8 @@ def test_any_scheduler_is_moved_to_the_resumed_step() -> None:
 
 def test_a_trainer_with_a_stream_is_refused_with_the_line_to_add(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r'islice\(stream, 36\).*strategy="sequential"'):
-        steps_from(2, tmp_path, is_stream=True)
-    uninterrupted = steps_from(0, tmp_path, is_stream=True)
+        steps_from(0, tmp_path, is_stream=True)
+    uninterrupted = steps_from(0, tmp_path, is_stream=True, needs_order=False)
+    assert len(steps_from(2, tmp_path, is_stream=True, needs_order=False)) == 7
     resumed = steps_from(1, tmp_path, train_sampling_strategy="sequential")
     assert resumed[0] == uninterrupted[1]
