@@ -7,11 +7,13 @@ that decentra writes are binary, so no reader accepts them. This module performs
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Any
 
 from decentra.errors import InviteError
 from decentra.protocol.auth.invite import PREFIX, parse_invites
 
+MAX_CREDENTIAL_CHARACTERS = 4096  # The overlap when consecutive passages are searched.
 # Separate patterns that start with a literal are much faster than one alternation.
 _PRIVATE_KEYS = [
     re.compile(pattern, re.DOTALL)
@@ -48,6 +50,21 @@ def find_credential(value: Any) -> str | None:
             case str() as text if _has_invite(text):
                 return "an invite"
     return None
+
+
+def find_credential_in_passages(passages: Iterable[str]) -> str | None:
+    """Like `find_credential`, for a document in which a credential may span two passages."""
+    previous_end = ""
+    for passage in passages:
+        if credential := find_credential(previous_end + passage):
+            return credential
+        previous_end = passage[-MAX_CREDENTIAL_CHARACTERS:]
+    return None
+
+
+def describe_credential(credential: str) -> str:
+    """Returns the reason for skipping data in which `find_credential` has found `credential`."""
+    return f"contains {credential}, which is never trained on"
 
 
 def _has_invite(text: str) -> bool:

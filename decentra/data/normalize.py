@@ -34,6 +34,7 @@ from decentra.data.chats import (
     to_messages,
     to_text,
 )
+from decentra.data.credentials import describe_credential, find_credential
 
 EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction and output, or text"
 
@@ -167,6 +168,8 @@ def normalize_row(
 ) -> DataRow:
     """Converts a raw row to a TRL format, or returns a row with `skip_reason` set on failure.
 
+    A row that contains a private key or an invite is skipped.
+
     Args:
         raw: The row as read from the file, which may have any type.
         origin: The file and line that the row was read from.
@@ -188,6 +191,8 @@ def normalize_row(
         return DataRow(origin, skip_reason=str(error))
     except RecursionError:
         return DataRow(origin, skip_reason="lists or objects are nested too deeply")
+    if credential := find_credential(values):
+        return DataRow(origin, skip_reason=describe_credential(credential))
 
     if unused:
         notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")

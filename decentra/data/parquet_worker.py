@@ -29,6 +29,7 @@ from pydantic import BaseModel
 
 from decentra.config import DatasetFile, DatasetSpec
 from decentra.config.dataset import is_folder_url, quote_path
+from decentra.data.credentials import describe_credential, find_credential_in_passages
 from decentra.data.readers import decode_table
 from decentra.data.remote_file import RemoteFile
 from decentra.errors import DataError
@@ -113,8 +114,8 @@ def _piece_of_document(cell: Any, offset_bytes: int) -> StoredPiece:
     # Unwrap the value if the column is dictionary-encoded.
     cell = getattr(cell, "value", cell) if cell.is_valid else cell
     document = memoryview(cell.as_buffer() if cell.is_valid else b"")
-    if offset_bytes == 0 and not _is_utf8(document):
-        return StoredPiece(skip_reason="the text is not UTF-8")
+    if offset_bytes == 0 and (skip_reason := _find_skip_reason(document)):
+        return StoredPiece(skip_reason=skip_reason)
     window = bytes(document[offset_bytes : offset_bytes + PIECE_BYTES + 1])
     end = len(window)
     if end > PIECE_BYTES:
@@ -127,15 +128,15 @@ def _piece_of_document(cell: Any, offset_bytes: int) -> StoredPiece:
     return StoredPiece(content=text, next_offset_bytes=0 if is_last else offset_bytes + end)
 
 
-def _is_utf8(document: memoryview) -> bool:
+def _find_skip_reason(document: memoryview) -> str | None:
+    """Checks a whole document, of which the parent process sees only one chunk at a time."""
     starts = range(0, len(document), PIECE_BYTES)
     parts = (bytes(document[start : start + PIECE_BYTES]) for start in starts)
     try:
-        for _ in codecs.iterdecode(parts, "utf-8"):
-            pass
+        credential = find_credential_in_passages(codecs.iterdecode(parts, "utf-8"))
     except UnicodeDecodeError:
-        return False
-    return True
+        return "the text is not UTF-8"
+    return credential and describe_credential(credential)
 
 
 def _piece_of_chat(table: Any) -> StoredPiece:

@@ -18,7 +18,7 @@ from typing import Any
 
 from decentra.config import ColumnMap
 from decentra.data.columns import check_columns, is_unrelated
-from decentra.data.credentials import find_credential
+from decentra.data.credentials import describe_credential, find_credential_in_passages
 from decentra.data.file_types import TEXT_SUFFIXES
 from decentra.data.files import check_locations, is_saved_dataset, split_location, walk
 from decentra.data.normalize import (
@@ -32,7 +32,6 @@ from decentra.data.splits import find_evaluation_files, mentions_evaluation
 from decentra.errors import DataError
 
 NUM_SAMPLE_ROWS = 100  # The columns of a file are detected from this many initial rows.
-MAX_CREDENTIAL_CHARACTERS = 4096  # The overlap when consecutive passages are searched.
 _SPREADSHEET_SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
 
 
@@ -189,26 +188,14 @@ def _read_source(
     check_columns(str(path), cells, columns, needs_text=needs_text)
     non_votes = find_non_votes(objects, columns)
     for place, raw in chain(sample, raw_rows):
-        row = normalize_row(raw, f"{path}, {place}", columns, non_votes)
-        if credential := find_credential(row.values):
-            row = DataRow(row.origin, skip_reason=_describe_credential(credential))
-        yield row
-
-
-def _describe_credential(credential: str) -> str:
-    return f"contains {credential}, which is never trained on"
+        yield normalize_row(raw, f"{path}, {place}", columns, non_votes)
 
 
 def _check_document(path: Path) -> None:
     """Raises DataError if a text file is empty, or contains a private key or an invite."""
-    has_text = False
-    previous_end = ""
-    for passage in read_passages(path):
-        if credential := find_credential(previous_end + passage):
-            raise DataError(f"{path}: {_describe_credential(credential)}; remove it from the file")
-        previous_end = passage[-MAX_CREDENTIAL_CHARACTERS:]
-        has_text = has_text or not passage.isspace()
-    if not has_text:
+    if credential := find_credential_in_passages(read_passages(path)):
+        raise DataError(f"{path}: {describe_credential(credential)}; remove it from the file")
+    if all(passage.isspace() for passage in read_passages(path)):
         raise DataError(f"{path}: the file is empty")
 
 
