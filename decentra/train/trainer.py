@@ -19,6 +19,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import Tensor, nn
 from transformers import PreTrainedTokenizerBase
 from trl import SFTConfig, SFTTrainer
@@ -41,6 +42,7 @@ from decentra.train.evaluation import RecipeSwarmCallback
 from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.optimizer_state import OptimizerStateCallback
 from decentra.train.replay import Replay, ReplayCallback
+from decentra.train.rows.encoding import IGNORED_LABEL
 from decentra.train.rows.order import shuffled_rows
 from decentra.train.run import Run
 from decentra.train.schedule import ProgressScheduler, Schedule
@@ -53,6 +55,9 @@ ENDLESS_STEPS = 1_000_000_000  # effectively unlimited; the trainer stops when t
 
 Row = dict[str, Any]
 _IS_PADDING = "is_padding"  # marks a repeated row that only completes an epoch's last batch
+# Keys of a micro-batch. A filler replaces a micro-batch without rows, and is not trained on.
+_IS_FILLER = "is_filler"
+_FILLER_FRACTION = "filler_fraction"  # the fraction of ranks on which this micro-batch is a filler
 
 
 class SwarmTrainer(SFTTrainer):
@@ -86,8 +91,10 @@ class SwarmTrainer(SFTTrainer):
     train_dataset: Any
     eval_dataset: Any
     lr_scheduler: ProgressScheduler
+    current_gradient_accumulation_steps: Any
 
     _has_non_finite_loss: Tensor | bool = False  # a tensor, so that a step needs no device sync
+    _num_real_batches: float | None = None  # the mean per rank, if the current step has fillers
 
     unused_arguments: tuple[str, ...] = (
         "auto_find_batch_size",
@@ -237,13 +244,28 @@ class SwarmTrainer(SFTTrainer):
         yield from batches if self.swarm is None else self.swarm.time_sheet.waiting_for(batches)
         self.control.should_training_stop = True  # a stream ends when the run ends
 
-    def collate(self, rows: Iterator[Row], micro_batch_size: int) -> Iterator[dict[str, Tensor]]:
-        """Yields this rank's micro-batches of the rows. An empty one keeps a repeated row."""
+    def collate(self, rows: Iterator[Row], micro_batch_size: int) -> Iterator[dict[str, Any]]:
+        """Yields this rank's micro-batches of the rows, with a filler in place of an empty one."""
         num_ranks = self.args.world_size
         num_rows = micro_batch_size * num_ranks
         while len(batch := list(islice(rows, num_rows))) == num_rows:
-            own = batch[self.args.process_index :: num_ranks]
-            yield self.data_collator([row for row in own if _IS_PADDING not in row] or own[:1])
+            real = [row for row in batch if _IS_PADDING not in row]  # the padding comes last
+            if own := real[self.args.process_index :: num_ranks]:
+                inputs = self.data_collator(own)
+            else:
+                filler = {"input_ids": batch[0]["input_ids"][:2]}
+                inputs = self.data_collator([filler]) | {_IS_FILLER: True}
+                inputs["labels"] = torch.full_like(inputs["labels"], IGNORED_LABEL)
+            if len(real) < num_ranks:
+                inputs[_FILLER_FRACTION] = 1 - len(real) / num_ranks
+            yield inputs
+
+    def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
+        """Returns a step's micro-batches and number of labels, and counts the real batches."""
+        batches, num_labels = super().get_batch_samples(*args, **kwargs)
+        num_fillers = sum(batch.pop(_FILLER_FRACTION, 0) for batch in batches)
+        self._num_real_batches = len(batches) - num_fillers if num_fillers else None
+        return batches, num_labels
 
     def create_optimizer(self, model: nn.Module | None = None) -> Any:
         """Creates the optimizer. AdamW's updates are orthogonalised if the run requires it."""
@@ -268,6 +290,15 @@ class SwarmTrainer(SFTTrainer):
         return_outputs: bool = False,
         num_items_in_batch: Any = None,
     ) -> Any:
+        """Returns the loss of a micro-batch. A filler's loss and gradient are zero."""
+        if not inputs.pop(_IS_FILLER, False):
+            return self._compute_loss(model, inputs, return_outputs, num_items_in_batch)
+        inputs["labels"] = inputs["input_ids"]  # a mean over no labels would be NaN
+        return 0.0 * self._compute_loss(model, inputs, return_outputs, num_items_in_batch)
+
+    def _compute_loss(
+        self, model: nn.Module, inputs: Any, return_outputs: bool, num_items_in_batch: Any
+    ) -> Any:
         """Returns TRL's loss. If routers are trained, adds the load-balancing loss's gradient."""
         compute = partial(super().compute_loss, model, inputs, return_outputs, num_items_in_batch)
         if not (self._balances_layers and self._balancing_weight and self.model.training):
@@ -280,13 +311,18 @@ class SwarmTrainer(SFTTrainer):
         balancing_loss = routers.balancing_loss(calls, inputs.get("attention_mask"))
         return loss + weight * (balancing_loss - balancing_loss.detach())
 
-    def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
+    def training_step(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Trains on a micro-batch, and returns its loss, or zero if the loss is not finite.
 
         The `Trainer` resets its sum of losses by subtraction, so a NaN would remain there forever.
         Instead, `log` reports NaN for the current logging interval only.
         """
-        loss: Tensor = super().training_step(*args, **kwargs)  # type: ignore[no-untyped-call]
+        if _IS_FILLER in inputs and self.args.world_size == 1:  # ranks must run in lockstep
+            return torch.zeros((), device=self.args.device)
+        if self._num_real_batches:  # losses that are means per micro-batch are divided by this
+            self.current_gradient_accumulation_steps = self._num_real_batches
+        step = super().training_step
+        loss: Tensor = step(model, inputs, *args, **kwargs)  # type: ignore[no-untyped-call]
         self._has_non_finite_loss = ~loss.isfinite() | self._has_non_finite_loss
         return loss.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
 
@@ -401,7 +437,7 @@ class PretrainingTrainer(SwarmTrainer):
     loss_is_scaled_for_ga: Any = False
     unused_arguments = (*SwarmTrainer.unused_arguments, "label_smoothing_factor", "loss_type")
 
-    def compute_loss(self, model: nn.Module, inputs: Any, *_: Any, **__: Any) -> Tensor:
+    def _compute_loss(self, model: nn.Module, inputs: Any, *_: Any, **__: Any) -> Tensor:
         """Returns a loss with the value of the cross entropy and the gradient of the total loss."""
         total, cross_entropy = training_loss(
             model,

@@ -64,6 +64,40 @@ def test_rows_go_on_at_any_place_and_each_epoch_has_all_of_them() -> None:
     assert read(seed=8, first_row=0) != numbers
 
 
+@pytest.mark.parametrize("kind", ["scratch", "dense", "mixture"])
+def test_fillers_change_neither_the_gradient_nor_the_loss(runs: Runs, kind: str) -> None:
+    run = runs[kind]
+    inner = run.manifest.inner.model_copy(update={"min_epoch_steps": 1, "replay": False})
+    run = Run(run.folder, run.manifest.model_copy(update={"inner": inner}))
+
+    def step(num_micro_batches: int) -> tuple[float, float, float | None]:
+        torch.manual_seed(0)
+        trainer = trainer_alone(
+            run,
+            max_steps=1,
+            logging_steps=1,
+            per_device_train_batch_size=4,
+            gradient_accumulation_steps=num_micro_batches,
+        )
+        trainer.train()
+        logged = trainer.state.log_history[0]
+        return logged["loss"], logged["grad_norm"], logged.get("num_tokens")
+
+    assert step(5) == pytest.approx(step(2))
+
+
+def test_a_filler_that_a_rank_must_run_has_no_gradient(runs: Runs) -> None:
+    trainer = trainer_alone(runs["scratch"])
+    (filler,) = trainer.collate(iter([ROWS[0] | {"is_padding": True}]), 1)
+    batches, _ = trainer.get_batch_samples(iter([filler]), 1, trainer.args.device)
+    loss = trainer.compute_loss(trainer.model.train(), batches[0])
+    loss.backward()
+    gradients = [each.grad for each in trainer.model.parameters() if each.grad is not None]
+    assert loss == 0
+    assert gradients
+    assert not any(each.any() for each in gradients)
+
+
 def test_a_non_finite_loss_is_logged_only_for_its_own_step(runs: Runs) -> None:
     trainer = trainer_alone(runs["scratch"], max_steps=3, logging_steps=1)
     compute_loss = trainer.compute_loss
