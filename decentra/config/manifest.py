@@ -116,6 +116,11 @@ class Manifest(FrozenConfig):
         description="whether peers may train on chats; default: true, unless the run cannot teach "
         "the model to end an answer, because its end-of-turn token is untrained",
     )
+    truncate_rows: bool = Field(
+        True,
+        description="whether sft.max_length, if set, also truncates chats and completions; "
+        "default: true, unless 'init' derived that length for pretraining on plain text",
+    )
     model: ModelSpec = ModelSpec()
     dataset: DatasetSpec | None = Field(None, description="public dataset that the peers train on")
     rounds: RoundSpec = RoundSpec()
@@ -355,7 +360,8 @@ class Manifest(FrozenConfig):
 
         Before format 14, a `max_length` of None also kept plain text from being split into windows.
         """
-        return self.format >= 14 and {**self.sft_arguments, **overrides}["max_length"] is None
+        run_length = self.sft_arguments["max_length"] if self.truncate_rows else None
+        return self.format >= 14 and overrides.get("max_length", run_length) is None
 
     @property
     def repeats_rows(self) -> bool:

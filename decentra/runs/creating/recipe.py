@@ -270,6 +270,8 @@ def create_run(
             usual = merge_settings(usual, {"dataset": {"seed": secrets.randbelow(NUM_SEEDS)}})
         if "epochs" in given.get("stop", {}):  # An explicit number of epochs is obeyed exactly.
             usual = merge_settings(usual, {"inner": {"min_epoch_steps": 1}})
+        if is_pretraining and "max_length" not in given.get("sft", {}):
+            usual = merge_settings(usual, {"truncate_rows": False})
         has_frozen_head = is_adapter or not sharing.trains_dense
         if has_frozen_head and "allow_chats" not in given:
             usual = merge_settings(usual, _chat_settings(initial, meta_model))

@@ -28,6 +28,7 @@ from decentra.train.rows.preparation import prepare_rows
 from tests.support.chat_templates import EOS, STOP_TOKENS, TOKENIZER_JSON
 from tests.support.chats import write_jsonl
 from tests.support.pretrained import pretrained
+from tests.support.trainers import tiny_scratch_run
 from tests.support.without_host import fetch, finetuning_run
 
 
@@ -456,6 +457,20 @@ def test_one_row_beyond_the_context_requires_a_choice(long_turn: int, tmp_path: 
         run.prepare_rows([data], {})
     report = run.prepare_rows([data], {"max_length": 128}).report
     assert report.num_cut + report.num_left_out == 1
+
+
+def test_a_derived_pretraining_length_truncates_no_answer(tmp_path: Path) -> None:
+    run = tiny_scratch_run(tmp_path / "derived")
+    window = run.manifest.max_length
+    answer = "x" * 2 * window
+    data = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": "Who?", "completion": answer}])
+    assert answer in decode(run, run.prepare_rows([data], {}).train)[0]
+    text = write_jsonl(tmp_path / "text.jsonl", [{"text": answer}])
+    assert max(map(len, run.prepare_rows([text], {}).train["input_ids"])) == window
+
+    assert run.prepare_rows([data], {"max_length": window}).report.num_cut == 1
+    chosen = tiny_scratch_run(tmp_path / "chosen", f"sft.max_length={window}")
+    assert chosen.prepare_rows([data], {}).report.num_cut == 1
 
 
 def test_a_run_of_format_13_keeps_its_length_but_may_not_cut_most_rows(tmp_path: Path) -> None:
