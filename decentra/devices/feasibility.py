@@ -16,7 +16,7 @@ from decentra.config import Manifest, bytes_per_s
 from decentra.config.sections import MAX_COUNT, MIN_PRETRAINING_ROUNDS
 from decentra.config.sft import MEASURED_ROUND_STEPS
 from decentra.devices import forecast
-from decentra.devices.plan import allowed_bits
+from decentra.devices.plan import PlanRequest, allowed_bits
 from decentra.devices.run_forecast import count_passes, forecast_run
 from decentra.protocol.stages import advise_on_few_rounds
 from decentra.runtime.units import (
@@ -61,7 +61,7 @@ def _smallest_workload(manifest: Manifest, num_experts: int) -> forecast.Workloa
     return forecast.Workload(
         num_experts,
         step_tokens=manifest.max_length,
-        bits=min(allowed_bits(manifest, None, has_accelerator=True)),
+        bits=min(allowed_bits(manifest, PlanRequest(), has_accelerator=True)),
         place="host",
         is_checkpointed=True,
         has_accelerator=True,

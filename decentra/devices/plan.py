@@ -5,8 +5,8 @@ performs no I/O. It selects the first configuration that fits in free memory, ap
 savings in order:
 
 1. Use activation checkpointing and smaller micro-batches with gradient accumulation.
-2. Reduce the precision of frozen weights, unless the run specifies a precision. In fine-tuning with
-   several peers, 4 bits are used only on request (see `allowed_bits`).
+2. Reduce the precision of frozen weights, unless the run specifies a precision. A peer that
+   fine-tunes uses 4 bits only on request (see `allowed_bits`).
 3. With multiple ranks, shard the model with FSDP2 instead of replicating it with DDP.
 4. With a single rank, offload frozen experts to CPU memory, and then to memory-mapped files.
    Offloaded experts use the lowest allowed bit width because every pass copies them to the device.
@@ -22,6 +22,7 @@ In an MoE, a peer may train only a subset of the experts. All other experts are 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
@@ -29,6 +30,7 @@ from typing import Literal
 
 from decentra.config import Manifest, ModelSize
 from decentra.config.expert_groups import even_shares
+from decentra.config.sft import MAX_SEQUENCE_TOKENS
 from decentra.devices.forecast import (
     USABLE_DEVICE_FRACTION,
     Memory,
@@ -85,6 +87,7 @@ class PlanRequest:
             `num_ranks` without accelerators.
         strategy: Parallelism strategy for multiple ranks.
         fallback: The `DevicePlan.fallback` of a previous plan that ran out of memory.
+        is_standalone: Whether this process does all of the training, so that no peer can join.
     """
 
     device: str = "auto"
@@ -97,6 +100,7 @@ class PlanRequest:
     num_local_ranks: int | None = None
     strategy: Strategy | None = None
     fallback: int | None = None
+    is_standalone: bool = False
 
 
 @dataclass(frozen=True)
@@ -117,6 +121,7 @@ class DevicePlan:
             smaller plan exists.
         max_held_experts: Maximum number of trainable experts that fit with this plan, including
             experts taken over from other peers.
+        max_row_tokens: The longest sequences that fit in memory with this configuration.
     """
 
     devices: tuple[str, ...]
@@ -129,6 +134,7 @@ class DevicePlan:
     reasons: tuple[str, ...] = ()
     fallback: int | None = None
     max_held_experts: int | None = None
+    max_row_tokens: int | None = None
 
     @property
     def device(self) -> str:
@@ -161,7 +167,7 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
     if plan is None:
         plan = candidates[-1]
         if not request.bits:
-            raise _too_large(manifest, plan, free)
+            raise _too_large(manifest, request, plan, free)
 
     reasons = [
         _explain_devices(machine, request, accelerators),
@@ -169,7 +175,7 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
         _explain_strategy(plan, request),
         _explain_batch(plan),
         _explain_frozen_weights(manifest, plan, preferred, request),
-        _explain_rounding(manifest, plan),
+        _explain_rounding(manifest, plan, request),
         describe_memory(manifest, plan.workload, free),
     ]
     need_bytes = _bytes_on_device(manifest, plan)
@@ -180,7 +186,26 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
         reasons=tuple(filter(None, reasons)),
         fallback=next(numbers, None),
         max_held_experts=_count_fitting_experts(manifest, plan, free, accelerators),
+        max_row_tokens=_count_fitting_tokens(manifest, plan, free, accelerators),
     )
+
+
+def _count_fitting_tokens(
+    manifest: Manifest, plan: DevicePlan, free: Memory, accelerators: list[Accelerator]
+) -> int:
+    """Returns the maximum sequence length that fits with `plan`, at least the planned length."""
+
+    def is_too_long(length: int) -> bool:
+        workload = replace(
+            plan.workload,
+            step_tokens=plan.micro_batch_size * length,
+            scores_per_token=length if plan.workload.scores_per_token else 0,
+        )
+        return not _fits(manifest, replace(plan, workload=workload), free, accelerators)
+
+    planned = plan.workload.step_tokens // plan.micro_batch_size
+    longer = range(planned + 1, MAX_SEQUENCE_TOKENS + 1)
+    return planned + bisect_left(longer, True, key=is_too_long)
 
 
 def _count_fitting_experts(
@@ -376,7 +401,7 @@ def _layouts(
     manifest: Manifest, request: PlanRequest, num_ranks: int, accelerators: list[Accelerator]
 ) -> Iterator[tuple[Place, Strategy, int]]:
     """Yields (frozen expert placement, strategy, bit width) tuples in order of preference."""
-    all_bits = allowed_bits(manifest, request.bits, has_accelerator=bool(accelerators))
+    all_bits = allowed_bits(manifest, request, has_accelerator=bool(accelerators))
     if num_ranks == 1:
         for bits in all_bits:
             yield "device", "single", bits
@@ -402,22 +427,22 @@ def _has_packed_base(manifest: Manifest, bits: int) -> bool:
     return manifest.is_adapter and (is_quantized or manifest.has_experts)
 
 
-def allowed_bits(manifest: Manifest, own_bits: int | None, *, has_accelerator: bool) -> list[int]:
+def allowed_bits(manifest: Manifest, request: PlanRequest, *, has_accelerator: bool) -> list[int]:
     """Returns the bit widths that the planner may choose for a peer, highest first.
 
-    If only some peers fine-tune with 4 bits, the model gets much worse on their data. Unless the
-    run has a single peer, 4 bits therefore require the run's setting or the peer's `own_bits`.
+    If only some peers fine-tune with 4 bits, the model gets much worse on their data. Except in
+    standalone training, 4 bits therefore require the run's setting or `request.bits`.
     """
-    wanted_bits = own_bits or manifest.model.bits
+    wanted_bits = request.bits or manifest.model.bits
     all_bits = possible_bits(manifest.model.size, wanted_bits, has_accelerator=has_accelerator)
-    if wanted_bits is None and needs_common_bits(manifest):
+    if wanted_bits is None and _needs_common_bits(manifest, request):
         return [bits for bits in all_bits if bits > 4]
     return all_bits
 
 
-def needs_common_bits(manifest: Manifest) -> bool:
-    """Returns whether the run expects several peers, of which all or none should use 4 bits."""
-    return manifest.is_sensitive_to_bits and manifest.stop.peers != 1
+def _needs_common_bits(manifest: Manifest, request: PlanRequest) -> bool:
+    """Returns whether the run may have several peers, of which all or none should use 4 bits."""
+    return manifest.is_sensitive_to_bits and not request.is_standalone
 
 
 def possible_bits(size: ModelSize, bits: int | None, *, has_accelerator: bool) -> list[int]:
@@ -453,9 +478,11 @@ def _bytes_on_device(manifest: Manifest, plan: DevicePlan) -> float:
     return need.device_bytes if plan.workload.has_accelerator else need.host_bytes
 
 
-def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> ConfigError:
+def _too_large(
+    manifest: Manifest, request: PlanRequest, smallest: DevicePlan, free: Memory
+) -> ConfigError:
     remedies = ["shorter rows (--sft max_length=N truncates them)"]
-    if needs_common_bits(manifest) and smallest.workload.bits > 4:
+    if _needs_common_bits(manifest, request) and smallest.workload.bits > 4:
         remedies.append("4 bits on all peers (a new run with 'decentra init --bits 4')")
     elif (manifest.model.bits or 0) > 4:
         remedies.append("a lower precision than the run's (--bits)")
@@ -535,13 +562,13 @@ def _explain_frozen_weights(
     return ""
 
 
-def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
+def _explain_rounding(manifest: Manifest, plan: DevicePlan, request: PlanRequest) -> str:
     """Returns a warning if this peer's quantization may degrade the merged model, or "".
 
     The peer evaluates on its own quantized weights, so its loss does not reveal the degradation.
     The experiments are in tests/bench/LOG.md.
     """
-    if not needs_common_bits(manifest):
+    if not _needs_common_bits(manifest, request):
         return ""
     bits = plan.workload.bits
     run_bits = manifest.model.bits

@@ -311,6 +311,7 @@ class Run:
             length=length or self.manifest.max_length,
             is_checkpointed=self._required_checkpointing(overrides),
             strategy=strategy,
+            is_standalone=not self.invite,
         )
         return plan_process(self.manifest, request)
 

@@ -205,8 +205,12 @@ torch.nn.modules.module.register_module_forward_pre_hook(limit_steps)
 
 
 @pytest.mark.trial
-def test_a_peer_that_runs_out_of_memory_goes_down_to_4_bits(cluster: LocalCluster) -> None:
-    host, data = host_finetuning(cluster, "dense", "--sft", "per_device_train_batch_size=2")
+@pytest.mark.parametrize("has_4_bits", [False, True])
+def test_a_peer_that_runs_out_of_memory_restarts_but_keeps_its_bits(
+    cluster: LocalCluster, has_4_bits: bool
+) -> None:
+    options = ["--sft", "per_device_train_batch_size=2", *(["--bits", "4"] if has_4_bits else [])]
+    host, data = host_finetuning(cluster, "dense", *options)
     site = cluster.root / "site"
     site.mkdir()
     (site / "sitecustomize.py").write_text(ONLY_4_BITS_FIT)
@@ -214,10 +218,13 @@ def test_a_peer_that_runs_out_of_memory_goes_down_to_4_bits(cluster: LocalCluste
     peer.env["PYTHONPATH"] = os.pathsep.join([str(site), *sys.path])
     peer.launcher = (sys.executable,)
 
-    result = peer.start().wait_for_success(DEADLINE_S)
-    assert peer.err.count("restarting with a device plan") == 2
-    assert "frozen weights in 4 bits" in peer.err
-    assert result["held_out_loss"] < result["initial_held_out_loss"]
+    if has_4_bits:
+        result = peer.start().wait_for_success(DEADLINE_S)
+        assert result["held_out_loss"] < result["initial_held_out_loss"]
+    else:
+        assert peer.start().exit_code(DEADLINE_S) != 0
+        assert "create the run with --bits 4" in peer.err
+    assert peer.err.count("restarting with a device plan") == 1
 
 
 @pytest.mark.trial

@@ -105,7 +105,7 @@ def init(
         typer.Option(
             help="precision of all peers' frozen weights: 32, 16, 8 (experts only) or 4. "
             "If any peer needs 4 bits, set 4. Default: the highest precision that fits on each "
-            "peer, but not 4 bits when several peers fine-tune"
+            "peer, but not 4 bits in fine-tuning"
         ),
     ] = None,
     rounds: Annotated[

@@ -10,7 +10,7 @@ from decentra.config import Manifest, ModelSize, ModelSpec
 from decentra.config.manifest import ADAPTER
 from decentra.config.sections import StopSpec
 from decentra.devices.forecast import peer_memory
-from decentra.devices.plan import Machine, PlanRequest, needs_single_rank, plan_device
+from decentra.devices.plan import DevicePlan, Machine, PlanRequest, needs_single_rank, plan_device
 from decentra.errors import ConfigError
 from decentra.runtime.devices import Accelerator, narrowed_visibility
 from decentra.runtime.units import GIB
@@ -94,7 +94,7 @@ def with_peers(run: str, num_peers: int | None) -> Manifest:
 def test_a_machine_gets_a_plan_that_fits_and_keeps_the_batch(
     machine: str, run: str, devices: tuple[str, ...], precision: str, strategy: str, bits: int
 ) -> None:
-    plan = plan_device(MACHINES[machine], with_peers(run, 1), PlanRequest())
+    plan = plan_device(MACHINES[machine], RUNS[run], PlanRequest(is_standalone=True))
 
     assert (plan.devices, plan.precision, plan.strategy) == (devices, precision, strategy)
     assert plan.workload.bits == bits
@@ -122,14 +122,26 @@ def test_a_peer_with_frozen_weights_in_4_bits_is_warned_of_peers_with_more(
     assert any("init --bits 4" in reason for reason in plan.reasons) == is_told
 
 
-@pytest.mark.parametrize("num_peers", [None, 2])
-def test_one_of_several_peers_gets_4_bits_only_if_the_run_sets_them(num_peers: int | None) -> None:
+@pytest.mark.parametrize("num_peers", [None, 1, 2])
+def test_a_peer_gets_4_bits_only_if_the_run_sets_them(num_peers: int | None) -> None:
     run = with_peers("8B adapter", num_peers)
     with pytest.raises(ConfigError, match="decentra init --bits 4"):
         plan_device(MACHINES["RTX 3060"], run, PlanRequest())
 
     quantized = run.model_copy(update={"model": run.model.model_copy(update={"bits": 4})})
     assert plan_device(MACHINES["RTX 3060"], quantized, PlanRequest()).workload.bits == 4
+
+
+@pytest.mark.parametrize("machine", ["RTX 3060", "T4"])
+def test_a_plan_knows_the_longest_rows_that_fit(machine: str) -> None:
+    def plan_for(length: int) -> DevicePlan:
+        request = PlanRequest(batch_size=1, length=length, is_checkpointed=True)
+        return plan_device(MACHINES[machine], RUNS["3B adapter"], request)
+
+    longest = plan_for(128).max_row_tokens
+    assert plan_for(longest).max_row_tokens == longest > 128
+    with pytest.raises(ConfigError, match="max_length"):
+        plan_for(longest + 1)
 
 
 def test_the_micro_batch_shrinks_before_frozen_weights_lose_bits() -> None:
@@ -190,14 +202,14 @@ def test_main_memory_must_hold_the_model_that_each_rank_builds() -> None:
 
 
 @pytest.mark.parametrize(
-    ("num_peers", "bits", "last_bits"), [(1, None, 4), (1, 16, 16), (2, None, 16)]
+    ("is_standalone", "bits", "last_bits"), [(True, None, 4), (True, 16, 16), (False, None, 16)]
 )
 @pytest.mark.parametrize("machine", ["RTX 3060", "T4", "MacBook 64", "Slurm"])
 def test_fallbacks_need_ever_less_memory(
-    machine: str, num_peers: int, bits: int | None, last_bits: int
+    machine: str, is_standalone: bool, bits: int | None, last_bits: int
 ) -> None:
-    run = with_peers("3B adapter", num_peers)
-    request = PlanRequest(bits=bits, num_ranks=1)
+    run = RUNS["3B adapter"]
+    request = PlanRequest(bits=bits, num_ranks=1, is_standalone=is_standalone)
     plan = plan_device(MACHINES[machine], run, request)
     assert plan.workload.bits == 16
     while plan.fallback is not None:
@@ -211,8 +223,8 @@ def test_fallbacks_need_ever_less_memory(
 
 @pytest.mark.parametrize(("machine", "gib"), [("T4", 1.75), ("MacBook 64", 1.75), ("Slurm", 0)])
 def test_attention_scores_count_without_flash_attention(machine: str, gib: float) -> None:
-    run = with_peers("8B adapter", 1)
-    request = PlanRequest(batch_size=4, length=1024, is_checkpointed=True)
+    run = RUNS["8B adapter"]
+    request = PlanRequest(batch_size=4, length=1024, is_checkpointed=True, is_standalone=True)
     workload = plan_device(MACHINES[machine], run, request).workload
     with_flash = peer_memory(run, replace(workload, scores_per_token=0))
     scores_bytes = peer_memory(run, workload).device_bytes - with_flash.device_bytes
