@@ -8,6 +8,7 @@ and MoE models, and local and public datasets. To customise training, copy this 
 
 import sys
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from trl import SFTConfig
@@ -44,19 +45,18 @@ def make_trainer(
             "remove this setting, or use --max-steps to test your machine"
         )
     overrides: Mapping[str, Any] = peer.sft
+    public = None
     if peer.data:
         prepared = run.prepare_rows(peer.data, peer.sft, peer.columns, peer.eval_data)
         print(prepared.report, prepared.held_out_notice, sep="\n", file=sys.stderr)
         rows = prepared.train
         held_out = prepared.held_out
         prompt_format = prepared.prompt_format
-        stream = None
     else:
         public = PublicRows(run, peer.sft, peer.dataset)
         rows = public.sample
         held_out = public.held_out
         prompt_format = public.prompt_format
-        stream = public.stream
         overrides = public.overrides
 
     plan = run.plan(
@@ -77,7 +77,7 @@ def make_trainer(
     }
     if "num_train_epochs" not in peer.sft:
         defaults["max_steps"] = ENDLESS_STEPS
-    arguments = defaults | run.arguments(rows, overrides, plan)
+    arguments = defaults | run.arguments(rows, peer.sft, plan)
     trainer_class = PretrainingTrainer if run.manifest.has_pretraining_loss else SwarmTrainer
     return trainer_class(
         model=run.model(plan=plan),
@@ -87,7 +87,7 @@ def make_trainer(
         processing_class=run.tokenizer(),
         run=run,
         plan=plan,
-        stream=stream,
+        stream=None if public is None else partial(public.stream, plan=plan),
         prompt_format=prompt_format,
         swarm_options=swarm_options,
     )

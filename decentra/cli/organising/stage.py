@@ -89,7 +89,7 @@ def stage(
     if listed is not None:
         from decentra.runs.creating.dataset_rows import prepare_later_dataset
 
-        request = replace(request, dataset=prepare_later_dataset(listed))
+        request = replace(request, dataset=prepare_later_dataset(listed, manifest))
 
     async def start_stage() -> str:
         async with open_organiser(run, service) as organiser:

@@ -10,11 +10,12 @@ from __future__ import annotations
 import secrets
 from contextlib import closing
 
-from decentra.config import DatasetSpec
+from decentra.config import DatasetSpec, Manifest
 from decentra.config.dataset import NUM_SEEDS
 from decentra.data.held_out import encode_held_out
 from decentra.data.public import DatasetReader, locate, sample_ranges
 from decentra.errors import DataError
+from decentra.runs.chats import check_allows_chats
 from decentra.runtime import activity
 
 
@@ -37,10 +38,11 @@ def read_held_out_file(dataset: DatasetSpec) -> bytes:
 
 
 @activity.step("checking a sample of the dataset")
-def prepare_later_dataset(listed: DatasetSpec) -> DatasetSpec:
+def prepare_later_dataset(listed: DatasetSpec, manifest: Manifest) -> DatasetSpec:
     """Validates a dataset for a later stage, and returns it with a new seed and no held-out rows.
 
     Raises:
+        ConfigError: If the dataset has chats, and the run does not allow them.
         DataError: If the rows cannot be downloaded, or no sampled row is usable for training.
     """
     changes = {"seed": secrets.randbelow(NUM_SEEDS), "num_held_out_rows": 0}
@@ -48,6 +50,8 @@ def prepare_later_dataset(listed: DatasetSpec) -> DatasetSpec:
     with _open(dataset) as reader:
         for numbers in sample_ranges(dataset):
             rows = reader.read_all(numbers)
+            if any(row.is_chat for row in rows):
+                check_allows_chats(manifest)
             if any(row.skip_reason is None for row in rows):
                 return dataset
     raise DataError(

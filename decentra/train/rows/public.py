@@ -15,6 +15,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,6 +26,7 @@ from decentra.data.held_out import HeldOutFilter, decode_held_out
 from decentra.data.normalize import DataRow
 from decentra.data.public import DOWNLOADING, DatasetReader, locate, locate_present, sample_ranges
 from decentra.data.report import RowReport
+from decentra.devices.plan import DevicePlan
 from decentra.errors import ConfigError, DataError, DecentraError
 from decentra.hub.sanitiser import HELD_OUT_FILE
 from decentra.protocol.shards import ShardCursor
@@ -32,7 +34,7 @@ from decentra.runs.chats import check_allows_chats
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.trainer_swarm import TrainerSwarm
-from decentra.train.rows.encoding import EncodedRow, TokenSequence
+from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
 from decentra.train.rows.packing import pack
 from decentra.train.rows.prefetching import EncodedPiece, EncoderProcess, ShardPrefetcher, pieces_of
 from decentra.train.rows.preparation import (
@@ -46,9 +48,12 @@ from decentra.train.rows.prompts import count_formats, has_chats
 from decentra.train.run import Run
 
 PAUSED = "paused until this peer joins again with the current dataset"
-# Unless `max_length` is set, it is this multiple of the longest held-out row, so that few of the
-# rows that the peer has not seen yet are truncated.
+# Unless `max_length` is set, memory is planned for this multiple of the longest held-out row.
 LENGTH_MARGIN = 2
+# Unless `max_length` is set, a row that cannot be trained on in full is skipped. One outlier should
+# not stop a run, but the peer stops if it skips more than both of these limits.
+MAX_LONG_ROWS = 5
+MAX_LONG_FRACTION = 0.01
 READY_POLL_S = 0.05  # Poll timeout for rows. The trainer handles sidecar requests between polls.
 
 
@@ -68,7 +73,7 @@ class PublicRows:
             any shards are assigned.
         held_out: The prepared held-out rows, or None if the dataset is too small to have any.
         prompt_format: The most common format among the held-out or sampled rows.
-        overrides: This peer's arguments, with the `max_length` that suits those rows.
+        overrides: This peer's arguments, with the `max_length` to plan memory for.
 
     Raises:
         ConfigError: If the run has no public dataset, or does not allow its chats.
@@ -98,25 +103,29 @@ class PublicRows:
         if has_chats(self._formats):
             check_allows_chats(run.manifest)
         self.overrides = overrides
-        if run.manifest.follows_data_length(overrides):
+        self._keeps_rows_whole = run.manifest.follows_data_length(overrides)
+        if self._keeps_rows_whole:
             check_rows_fit(report, self._encoder, follows_data=True)
-            self.overrides = {**overrides, "max_length": self._choose_length()}
-            self._encoder = run.row_encoder(self.overrides)
+            self.overrides = {**overrides, "max_length": self._expected_length()}
         if self._ranks.is_first:
             self._encoder_process = EncoderProcess(self._encoder, self._folder)
 
-    def stream(self, swarm: TrainerSwarm) -> Iterator[TokenSequence]:
+    def stream(
+        self, swarm: TrainerSwarm, plan: DevicePlan | None = None
+    ) -> Iterator[TokenSequence]:
         """Yields token sequences from this peer's shards until training ends.
 
         Args:
             swarm: A swarm that has already joined the run.
+            plan: The result of `Run.plan`, which limits rows to the length that fits in memory.
 
         Raises:
-            DataError: If the rows cannot be downloaded, or no row is usable.
+            DataError: If the rows cannot be downloaded, no row is usable, or many are too long.
         """
-        return pack(self._read_stages(swarm), self._encoder)
+        max_tokens = None if plan is None else plan.max_row_tokens
+        return pack(self._read_stages(swarm, max_tokens), self._encoder)
 
-    def _read_stages(self, swarm: TrainerSwarm) -> Iterator[EncodedRow]:
+    def _read_stages(self, swarm: TrainerSwarm, max_tokens: int | None) -> Iterator[EncodedRow]:
         """Yields rows from the current dataset, switching whenever the run changes datasets."""
         with activity.step("waiting for the host to report the run's current dataset"):
             if not swarm.wait_until(lambda: swarm.stage_plans is not None):
@@ -128,6 +137,8 @@ class PublicRows:
             with ExitStack() as stack:
                 if self._start_reading(datasets, chosen_for, stack):
                     pieces = self._read_shards(swarm, datasets[-1])
+                    if self._keeps_rows_whole:
+                        pieces = skip_long_rows(pieces, self._encoder, max_tokens)
                     yield from _report_rows(pieces, datasets[-1].num_training_rows, swarm)
             with activity.step(PAUSED):
                 if not swarm.wait_until(has_switched):
@@ -211,8 +222,8 @@ class PublicRows:
             raise DataError("the first rank cannot read the run's dataset; see its output")
         return result
 
-    def _choose_length(self) -> int:
-        """Returns a `max_length` for the stream, whose rows are not known in advance."""
+    def _expected_length(self) -> int:
+        """Returns the length to plan memory for, as the rows are not known in advance."""
         window_tokens, context_tokens = self._encoder.window_tokens, self._encoder.max_length
         assert window_tokens is not None
         assert context_tokens is not None
@@ -274,6 +285,41 @@ class PublicRows:
         return sequences.remove_columns(BOOKKEEPING_COLUMNS).select(
             range(0, len(sequences), stride)
         )
+
+
+def skip_long_rows(
+    pieces: Iterable[EncodedPiece], encoder: RowEncoder, max_tokens: int | None
+) -> Iterator[EncodedPiece]:
+    """Yields the pieces, marking the rows that cannot be trained on in full as skipped.
+
+    Args:
+        pieces: The rows of one dataset.
+        encoder: The encoder that encoded them, whose `max_length` is the model's context length.
+        max_tokens: The longest rows that fit in memory, or None for no limit.
+
+    Raises:
+        DataError: If such rows are more than rare outliers.
+    """
+    assert encoder.max_length is not None
+    limit = min(max_tokens or encoder.max_length, encoder.max_length)
+    cause = "the model's context" if limit == encoder.max_length else "the memory plan's limit"
+    reason = f"longer than {cause} of {limit} tokens"
+    num_long = 0
+    for num_read, piece in enumerate(pieces, start=1):
+        row = piece.encoded
+        is_cut = row.cut_reason or (row.skip_reason or "").endswith(encoder.describe_limit())
+        is_long = not row.is_text and any(len(each["labels"]) > limit for each in row.sequences)
+        if not (is_cut or is_long):
+            yield piece
+            continue
+        num_long += 1
+        if num_long > max(MAX_LONG_ROWS, MAX_LONG_FRACTION * num_read):
+            raise DataError(
+                f"{num_long} of {num_read} rows of the run's dataset are {reason} (such as "
+                f"{piece.origin}). Join again with --sft max_length=N, which plans memory for N "
+                "tokens and truncates longer rows"
+            )
+        yield replace(piece, encoded=EncodedRow(skip_reason=reason))
 
 
 def _report_rows(

@@ -14,7 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.config import ColumnMap, DatasetFile, DatasetSpec, Manifest, load_toml
-from decentra.data.parquet_worker import MAX_ROW_CHARS
+from decentra.data.normalize import DataRow
+from decentra.data.parquet_worker import MAX_ROW_CHARS, PIECE_BYTES
 from decentra.data.public import DatasetReader, locate
 from decentra.data.remote_file import RemoteFile
 from decentra.data.report import RowReport
@@ -22,7 +23,9 @@ from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, DataError
 from decentra.runs.creating.dataset_listing import list_dataset
 from decentra.runs.run_dir import RunDir
-from decentra.train.rows.public import PublicRows
+from decentra.train.rows.encoding import EncodedRow
+from decentra.train.rows.prefetching import EncodedPiece
+from decentra.train.rows.public import PublicRows, skip_long_rows
 from tests.support.cli_lines import commands_in_comments
 from tests.support.in_process import decentra
 from tests.support.pretrained import pretrained
@@ -229,6 +232,47 @@ def test_the_length_of_a_stream_follows_its_sample(server: FileServer, tmp_path:
     longest = max(map(len, public.sample["input_ids"]))
     assert longest > 1024
     assert public.overrides == {"max_length": 2 * longest}
+
+
+def test_a_stream_skips_rare_long_rows_and_stops_at_many(tmp_path: Path) -> None:
+    run = fetch(finetuning_run(tmp_path, pretrained(tmp_path / "model")))
+    encoder = run.row_encoder({})
+
+    def stream(sizes: list[int], max_tokens: int | None) -> list[EncodedRow]:
+        rows = [DataRow("row 1", {"prompt": "Who?", "completion": "x y " * size}) for size in sizes]
+        pieces = [EncodedPiece(row.origin, encoder.encode(row), ends_row=True) for row in rows]
+        return [piece.encoded for piece in skip_long_rows(pieces, encoder, max_tokens)]
+
+    assert all(len(row.sequences[0]["labels"]) > 1024 for row in stream([400] * 6, None))
+    assert [len(row.sequences) for row in stream([1, 400, 5000, 1], 1024)] == [1, 0, 0, 1]
+    with pytest.raises(DataError, match=r"6 of 6 .* memory.*--sft max_length=N"):
+        stream([400] * 6, 1024)
+    with pytest.raises(DataError, match=r"6 of 6 .* context.*--sft max_length=N"):
+        stream([5000] * 6, None)
+
+
+@pytest.mark.slow
+def test_a_stage_refuses_chats_that_the_run_forbids(server: FileServer, tmp_path: Path) -> None:
+    write_parquet(server.folder / "chats", [{"instruction": "Who?", "output": "Marta."}])
+    settings = {"mode": "async", "allow_chats": False}
+    run = finetuning_run(tmp_path, pretrained(tmp_path / "model"), settings=settings)
+    result = decentra("stage", str(run.root), "--dataset", f"{server.url}chats/")
+    assert "the data contains chats" in result.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_text", [False, True])
+def test_rows_with_a_private_key_are_skipped(server: FileServer, is_text: bool) -> None:
+    key = "-----BEGIN PRIVATE KEY-----\n" + "QUJD" * 16
+    spanning = "x" * (PIECE_BYTES - 20) + key  # its header is split between two chunks
+    texts = ["bees", key, spanning, "x " * PIECE_BYTES + key]
+    rows = [{"text": text} if is_text else {"prompt": "?", "completion": text} for text in texts]
+    write_parquet(server.folder / "keys", rows)
+    dataset = list_dataset([f"{server.url}keys/"], None, None, needs_text=is_text)
+    with closing(DatasetReader(dataset, dataset.source)) as reader:
+        read = reader.read_all(range(len(texts)))
+    assert sum("a private key" in (row.skip_reason or "") for row in read) == 3
+    assert sum(bool(row.values) for row in read) == 1
 
 
 def test_a_peer_streams_its_own_hub_dataset_past_the_cache(hub: FileServer, tmp_path: Path) -> None:
