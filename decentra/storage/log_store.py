@@ -17,7 +17,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from decentra.errors import ConfigError, IntegrityError
+from decentra.errors import ConfigError, IntegrityError, VersionMismatch
 from decentra.protocol.log import is_snapshot, link_of, without_signature
 from decentra.protocol.serialization import not_understood
 from decentra.runtime.system import sync_dir
@@ -29,9 +29,8 @@ MAX_CHECKED_BYTES = 32 << 20
 ENTRIES_PER_READ = 256
 
 _APPLICATION_ID = 0x44454354  # "DECT"
-# The version of the tables, which is the same in runs of every format. Commit 98c18f43 wrote 19 for
-# the same tables.
-_FORMAT = 21
+_FORMAT = 21  # The version of the tables, which is the same in runs of every format.
+_OLDEST_FORMAT = 19  # Commit 98c18f43 wrote this number for the same tables.
 # The table `line` has one row per log entry. The column `is_beginning` is true for snapshots.
 _SCHEMA = (
     "CREATE TABLE IF NOT EXISTS line("
@@ -48,7 +47,7 @@ class LogStore:
 
     Raises:
         ConfigError: The file is not accessible, is in use, or belongs to another program.
-        VersionMismatch: The file is from a newer release.
+        VersionMismatch: The file is from a newer release, or from before the first one.
         IntegrityError: The file is corrupt. Any method may raise this.
         OSError: The disk is full. Any method may raise this.
     """
@@ -158,6 +157,12 @@ class LogStore:
             )
         if file_format > _FORMAT:
             raise not_understood(f"log {self._path}", f"it has format {file_format}")
+        if 0 < file_format < _OLDEST_FORMAT:
+            raise VersionMismatch(
+                f"log {self._path} has format {file_format}, which was never released: pull the "
+                "model with the version that created the run, and start a new run with "
+                "'decentra init NEW --model FOLDER'"
+            )
 
     def _check_integrity(self) -> None:
         if self._path.stat().st_size >= MAX_CHECKED_BYTES:

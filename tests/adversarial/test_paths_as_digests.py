@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from decentra.config import Manifest, manifest_from_bytes
-from decentra.errors import ConfigError, IntegrityError, RejectedPayload
+from decentra.errors import ConfigError, RejectedPayload, VersionMismatch
 from decentra.ids import Digest, FragmentId, digest_of
 from decentra.protocol import log, serialization
 from decentra.protocol.messages import NO_PEER, NO_TERM
@@ -68,5 +68,5 @@ def test_a_foreign_folder_whose_state_names_a_path_is_refused(tmp_path: Path) ->
     files = FragmentFiles(DENSE, checkpoints=((1, Digest("../notes.txt")),))
     state = ReplicaState((), (files,))
     (tmp_path / STATE_FILE).write_bytes(state.to_bytes())
-    with pytest.raises(IntegrityError, match="checkpoints"), open_peer_folder(tmp_path):
+    with pytest.raises(VersionMismatch, match="checkpoints"), open_peer_folder(tmp_path):
         pass

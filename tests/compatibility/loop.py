@@ -1,7 +1,7 @@
 """A custom training loop with gradient accumulation, which every release can run.
 
 python loop.py create FOLDER
-python loop.py train INVITE NAME FOLDER [LAST_STEP]
+python loop.py train INVITE NAME FOLDER DECLARED_BATCHES_PER_STEP [LAST_STEP]
 """
 
 import sys
@@ -16,7 +16,9 @@ NUM_STEPS = 24
 BATCHES_PER_STEP = 2
 
 
-def train(model: torch.nn.Module, invite: str, name: str, folder: str, last_step: str = "") -> None:
+def train(
+    model: torch.nn.Module, invite: str, name: str, folder: str, declared: str, last_step: str = ""
+) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
     torch.manual_seed(len(name))
     batches = list(torch.randn(NUM_STEPS * BATCHES_PER_STEP, 4, 16))
@@ -24,7 +26,8 @@ def train(model: torch.nn.Module, invite: str, name: str, folder: str, last_step
     with Swarm(
         invite, model, optimizer, name=name, total_steps=NUM_STEPS, sidecar=sidecar
     ) as swarm:
-        for index, x_BD in enumerate(swarm.batches(batches), start=1):
+        remaining = swarm.batches(batches, batches_per_step=int(declared))
+        for index, x_BD in enumerate(remaining, start=1):
             loss = (model(x_BD) - x_BD[:, :8]).square().mean()
             loss.backward()
             if index % BATCHES_PER_STEP == 0:

@@ -147,7 +147,9 @@ def test_a_stage_is_refused_for_a_format_without_stages(tmp_path: Path) -> None:
 def continue_run(cluster: LocalCluster, name: str, host: Command, invite: str) -> list[Command]:
     """Trains with the peers' stored directories for some more rounds, and returns the peers."""
     if name == "loop":
-        peers = [cluster.script(LOOP_SCRIPT, "anna", "train", invite, "anna", "anna")]
+        # Without recorded positions, as in format 11, a loop must declare its batches per step.
+        declared = "1" if Path("anna/positions").exists() else "2"
+        peers = [cluster.script(LOOP_SCRIPT, "anna", "train", invite, "anna", "anna", declared)]
     elif name == "adapter":
         cluster.run("resume", "run")
         peers = [cluster.peer("join", invite, n, "--data", f"{n}.jsonl") for n in ("anna", "ben")]

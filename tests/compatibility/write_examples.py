@@ -101,7 +101,7 @@ def loop(cluster: ReleaseCluster, run_format: int) -> Report:
     cluster.script(LOOP_SCRIPT, "create", "create", "run").start().wait_for_success(DEADLINE_S)
     host = cluster.host(RunDir(Path("run"))).start()
     invite = cluster.invite_of(host)
-    peer = cluster.script(LOOP_SCRIPT, "anna", "train", invite, "anna", "anna", "14")
+    peer = cluster.script(LOOP_SCRIPT, "anna", "train", invite, "anna", "anna", "1", "14")
     peer.start().wait_for_success(DEADLINE_S)
     host.interrupt()
     return report(cluster, invite, rounds=(1, 2))

@@ -91,7 +91,8 @@ def test_a_merge_with_itself_gives_the_model_back(tmp_path: Path, family: str) -
     with pytest.warns(UserWarning, match="auto_map"):
         merge([source, source], out, MergeConfig(), None)
     written = safetensors.torch.load_file(out / files.WEIGHTS_FILE)
-    torch.testing.assert_close(written, tensors, atol=0, rtol=0)
+    torch.testing.assert_close(written, tensors, atol=0, rtol=0, check_dtype=False)
+    config["dtype"] = "float32"  # the default of every merge
     if "rope_parameters" in config:
         config["rope_theta"] = config["rope_parameters"]["rope_theta"]  # where Ollama looks
         if config["rope_parameters"]["rope_type"] != "default":
