@@ -42,7 +42,7 @@ def test_a_sync_run_waits_for_invitees_whether_or_not_its_host_is_running(tmp_pa
         assert "olga" not in waits_for()
 
         host.kill()
-        assert "waits for cleo after the next start" in decentra("invite", run.root, "cleo").err
+        assert "waits for cleo after its next start" in decentra("invite", run.root, "cleo").err
         cluster.run("invite", run.root, "dora", "--days", "0")
         host, _ = start_host(cluster, run)
         assert "anna, ben, " in host.last_json()["waits_for"]
