@@ -38,7 +38,9 @@ def record_base(folder: Path, base: str) -> str:
 def recorded_base(folder: Path, name: str) -> str | None:
     """Returns the full path for a name from `record_base`, or None if there is no such record."""
     file = folder / LOCATION_FILE
-    location = read_json(file).get(name) if file.is_file() else None
+    # A foreign folder must not redirect a name on the Hub to a path on this machine.
+    is_recorded = name.startswith("./") and file.is_file()
+    location = read_json(file).get(name) if is_recorded else None
     return os.path.expanduser(location) if isinstance(location, str) else None
 
 

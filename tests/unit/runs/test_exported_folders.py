@@ -21,6 +21,7 @@ from torch import Tensor
 from decentra.devices.inference_plan import InferencePlan
 from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
+from decentra.models.hf.base_location import LOCATION_FILE, recorded_base
 from decentra.models.hf.card import ModelCard, TrainingRecord, read_licence, write_card
 from decentra.models.hf.export import copy_model, with_older_rope_keys
 from decentra.models.hf.pretrained import count_parameters, load_model
@@ -264,6 +265,12 @@ def test_an_adapter_hides_the_login_name_in_the_path_of_its_base(
     torch.testing.assert_close(logits(load_for_inference(folder)), expected, atol=1e-4, rtol=1e-3)
     monkeypatch.chdir(base)
     assert Path(path_of_base(folder)).resolve() == folder / "base"
+
+
+def test_a_folder_cannot_redirect_a_hub_name_to_a_local_path(tmp_path: Path) -> None:
+    (tmp_path / LOCATION_FILE).write_text('{"owner/name": "/private", "./small": "/small"}')
+    assert recorded_base(tmp_path, "owner/name") is None
+    assert recorded_base(tmp_path, "./small") == "/small"
 
 
 def test_the_card_has_no_links_from_the_run(tmp_path: Path) -> None:
