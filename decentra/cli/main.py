@@ -5,6 +5,7 @@ The commands are imported only after the handler for Ctrl-C is installed.
 
 import atexit
 import gc
+import multiprocessing
 import os
 import shlex
 import sys
@@ -60,6 +61,9 @@ def run() -> int:
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     # Some architectures use operators that Apple's GPUs lack. torch reads this when it is imported.
     os.environ.setdefault("PYTORCH_ENABLE_MPS_FALLBACK", "1")
+    # hivemind creates locks at import time. With any other start method they are named semaphores,
+    # which Python reports as leaked if the process ends with `os._exit` or a signal.
+    multiprocessing.set_start_method("fork", force=True)
     job.normalise_environment()
     environment.configure_threads()
     environment.normalise_socks_proxy()

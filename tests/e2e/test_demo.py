@@ -75,6 +75,7 @@ def test_the_demo_kills_a_peer_and_ends_with_one_model(tmp_path: Path) -> None:
     assert "organiser_page" not in (logs / "host.out").read_text()
     for log in logs.iterdir():
         assert PREFIX not in log.read_text(), f"{log.name} has the invite"
+        assert "resource_tracker" not in log.read_text(), f"{log.name} warns about leaks"
 
     subsets = [tuple(experts) for experts in result["experts_of"].values()]
     assert len(set(subsets)) == 4, "each peer trains a different subset of the experts"
