@@ -60,7 +60,7 @@ proto: .venv/.dev .venv-tools/.ready ## write decentra/pb and the schemas in pro
 
 lock: .venv-tools/.ready ## pin all dependencies; ARGS=--upgrade takes newer ones
 	.venv-tools/bin/uv pip compile pyproject.toml --quiet --extra dev --universal \
-		--python-version 3.14 --no-annotate --custom-compile-command 'make lock' -o $(LOCK) $(ARGS)
+		--python-version 3.15 --no-annotate --custom-compile-command 'make lock' -o $(LOCK) $(ARGS)
 
 # ---- environments: made once; .venv is installed again when its list of packages changes
 
@@ -88,20 +88,20 @@ VENV_PACKAGE = $(shell $(PYTHON) -c 'import sys; print(f"python3.{sys.version_in
 			"sudo apt install $(or $(VENV_PACKAGE),python3-venv)" >&2; \
 		exit 1; \
 	}
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || { \
-		echo "decentra needs Python 3.14 or newer, $(PYTHON) is $$($(PYTHON) -V);" \
-			"try make PYTHON=python3.14" >&2; \
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || { \
+		echo "decentra needs Python 3.15 or newer, $(PYTHON) is $$($(PYTHON) -V);" \
+			"try make PYTHON=python3.15" >&2; \
 		exit 1; \
 	}
 	$(PYTHON) -m venv .venv
 
-# torchft 0.2.0 has no wheels for Python 3.14, and needs a class that left opentelemetry-sdk after 1.39.
+# torchft 0.2.0 has no wheels for Python 3.15, and needs a class that left opentelemetry-sdk after 1.39.
 PYTHON_torchft ?= python3.13
 PACKAGES_torchft := $(TORCH) 'torchft==0.2.0' 'opentelemetry-sdk==1.39.*' numpy
 # Flower caps protobuf, cryptography and typer below the versions that decentra runs with.
 PACKAGES_flower := $(TORCH) 'flwr==1.42.0' 'trl>=1.20,<2' 'peft>=0.22,<1'
 # The code of a newer protoc would refuse the oldest protobuf that decentra supports.
-PACKAGES_tools := 'grpcio-tools==1.76.*' uv
+PACKAGES_tools := 'grpcio-tools==1.84.*' uv
 
 .venv-%/.ready:
 	$(or $(PYTHON_$*),$(PYTHON)) -m venv $(@D)

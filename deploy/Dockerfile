@@ -4,7 +4,7 @@
 #   with CUDA:  docker build -f deploy/Dockerfile -t decentra:cuda --build-arg PIP_ARGS= \
 #                   --build-arg PACKAGES="gcc libc6-dev" .
 
-FROM python:3.14-slim AS build
+FROM python:3.15-slim AS build
 ARG PIP_ARGS="--extra-index-url https://download.pytorch.org/whl/cpu"
 WORKDIR /src
 RUN python -m venv /opt/decentra
@@ -13,7 +13,7 @@ COPY decentra decentra
 RUN /opt/decentra/bin/pip install --no-cache-dir --disable-pip-version-check ${PIP_ARGS} \
     --constraint requirements.lock .
 
-FROM python:3.14-slim
+FROM python:3.15-slim
 ARG PACKAGES=""
 RUN if [ -n "$PACKAGES" ]; then \
         apt-get update && apt-get install -y --no-install-recommends $PACKAGES \

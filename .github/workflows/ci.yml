@@ -17,17 +17,16 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { os: ubuntu-24.04, python: "3.14", pins: --constraint deploy/requirements.lock }
-          - { os: ubuntu-24.04, python: "3.15" }
+          - { os: ubuntu-24.04, pins: --constraint deploy/requirements.lock }
           # This job has never run, so its failure does not block a change yet.
-          - { os: macos-15, python: "3.14" }
+          - { os: macos-15 }
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # tests/compatibility runs the previous release
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: .ci/run
         env:
           PYTHON: python

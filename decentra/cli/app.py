@@ -1,24 +1,25 @@
 """The Typer app, and the arguments and parsers that several commands share."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+lazy from transformers.utils import logging
 
 from decentra import __version__
 from decentra.cli.help import INTRODUCTION, CommandGroup, RootCommandGroup
 from decentra.errors import ConfigError
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from decentra.config import ColumnMap
-    from decentra.protocol.auth.invite import Invite
+lazy from decentra.config import ColumnMap, parse_config
+lazy from decentra.config.formats import describe_supported_formats
+lazy from decentra.protocol.auth.invite import Invite
+lazy from decentra.runs.model_names import check_model_source
+lazy from decentra.runs.run_dir import RunDir, read_invite
+lazy from decentra.runtime.logs import set_up_logging, set_up_plain_logging
 
 app = typer.Typer(
     name="decentra",
@@ -44,8 +45,6 @@ app.add_typer(library_app, name="library")
 
 
 def _checked_model(context: typer.Context, source: str) -> str:
-    from decentra.runs.model_names import check_model_source
-
     if not context.resilient_parsing:  # true during shell completion
         check_model_source(source)
     return source
@@ -116,8 +115,6 @@ _PYTHON_LITERALS = {"True": True, "False": False, "None": None}
 
 def _print_version(is_requested: bool) -> None:
     if is_requested:
-        from decentra.config.formats import describe_supported_formats
-
         print(f"decentra {__version__} ({describe_supported_formats()})")
         raise typer.Exit
 
@@ -139,15 +136,11 @@ def _global_options(
 
 def configure_logging(verbose: bool = False, log_json: bool = False) -> None:
     """Configures structured logging according to `--verbose` and `--log-json`."""
-    from decentra.runtime.logs import set_up_logging
-
     set_up_logging(is_verbose=verbose, is_json=log_json)
 
 
 def configure_plain_logging(verbose: bool = False, log_json: bool = False) -> None:
     """Configures plain-text messages, or structured logging with `--verbose` or `--log-json`."""
-    from decentra.runtime.logs import set_up_plain_logging
-
     if verbose or log_json:
         configure_logging(verbose, log_json)
     else:
@@ -156,8 +149,6 @@ def configure_plain_logging(verbose: bool = False, log_json: bool = False) -> No
 
 def disable_progress_bars() -> None:
     """Turns off the progress bars of transformers."""
-    from transformers.utils import logging
-
     logging.disable_progress_bar()
 
 
@@ -176,8 +167,6 @@ def parse_invite_argument(text: str) -> Invite:
     Raises:
         ConfigError: `text` is not an invite, or a file or run directory that contains one.
     """
-    from decentra.runs.run_dir import read_invite
-
     return read_invite(text)
 
 
@@ -186,8 +175,6 @@ def organiser_folder(text: str) -> Path | None:
 
     That directory is recognised by run.key, the organiser's private signing key.
     """
-    from decentra.runs.run_dir import RunDir
-
     root = Path(os.path.expanduser(text.strip()))
     # `text` may be an invite. Invites are too long for a file name, so `Path.is_file` would raise.
     return root if os.path.isfile(RunDir(root).run_key_file) else None
@@ -221,8 +208,6 @@ def parse_columns(text: str | None) -> ColumnMap | None:
     Raises:
         ConfigError: A role is unknown or missing.
     """
-    from decentra.config import ColumnMap, parse_config
-
     return None if text is None else parse_config(ColumnMap, text, f"--columns {text:.200}")
 
 

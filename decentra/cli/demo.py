@@ -1,20 +1,20 @@
 """`decentra demo`: trains a small model with several local peers, and prints the results."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+lazy from rich.console import Console
+lazy from rich.table import Table
 
 from decentra.cli.app import JsonOpt, app, configure_logging, disable_progress_bars
 from decentra.cli.output import print_json, print_table
 from decentra.errors import ExitCode
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from decentra.demo.swarm import DemoResult
+lazy from decentra.demo.swarm import DemoResult
+lazy from decentra.ids import format_experts
+lazy from decentra.runtime.units import format_bytes
 
 
 @app.command()
@@ -85,8 +85,6 @@ def _loss_rows(result: DemoResult) -> list[tuple[str, ...]]:
 
 
 def _peer_rows(result: DemoResult) -> list[tuple[str, ...]]:
-    from decentra.ids import format_experts
-
     return [
         (name, domain, format_experts(result.experts_of.get(name, ())))
         for name, domain in result.domain_of.items()
@@ -94,8 +92,6 @@ def _peer_rows(result: DemoResult) -> list[tuple[str, ...]]:
 
 
 def _summary(result: DemoResult) -> dict[str, str]:
-    from decentra.runtime.units import format_bytes
-
     first_round_s = result.seconds_to_first_round
     return {
         "rounds": f"{result.num_rounds}, at least {result.min_expert_rounds} for each expert",
@@ -108,9 +104,6 @@ def _summary(result: DemoResult) -> dict[str, str]:
 
 
 def _print_columns(header: tuple[str, ...], rows: list[tuple[str, ...]]) -> None:
-    from rich.console import Console
-    from rich.table import Table
-
     table = Table(*header, box=None, pad_edge=False, header_style="dim")
     for row in rows:
         table.add_row(*row)

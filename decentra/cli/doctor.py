@@ -4,14 +4,16 @@ The checks are implemented in `decentra.doctor`, and each returns a `Finding` wi
 suggested fix. One check covers the state directory, where a peer stores its key and weights.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+lazy import platformdirs
+lazy from rich.console import Console
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from decentra.cli.app import JsonOpt, app, parse_invite_argument
 from decentra.cli.output import print_json
@@ -20,9 +22,13 @@ from decentra.errors import ConfigError, ExitCode
 from decentra.protocol.auth.invite import Invite
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
-
-if TYPE_CHECKING:
-    from decentra.doctor.local_host import LocalHost
+lazy from decentra.config import PeerConfig, parse_config
+lazy from decentra.doctor.diagnose import diagnose
+lazy from decentra.doctor.local_host import LocalHost
+lazy from decentra.runs.identity import get_peer_name
+lazy from decentra.runs.peer_state import state_dir
+lazy from decentra.runs.run_dir import RunDir
+lazy from decentra.runtime.event_loop import run_once
 
 _COLOURS = {
     Level.OK: "green",
@@ -69,9 +75,6 @@ def doctor(
 
     The exit code is 0 on success, 3 if another machine is unreachable, and 1 for other failures.
     """
-    from decentra.doctor.diagnose import diagnose
-    from decentra.runtime.event_loop import run_once
-
     if trains and invite_source is not None:
         raise ConfigError("--train creates its own run; omit the invite")
     if device != "auto" and not trains:
@@ -97,9 +100,6 @@ def doctor(
 
 def _read_local_host(invite_source: str) -> LocalHost | None:
     """Returns the host's network settings if `invite_source` is a run directory, otherwise None."""
-    from decentra.doctor.local_host import LocalHost
-    from decentra.runs.run_dir import RunDir
-
     folder = os.path.expanduser(invite_source.strip())
     if not os.path.isdir(folder):
         return None
@@ -138,12 +138,6 @@ def resolve_state_dir(invite: Invite | None, name: str | None, chosen_dir: Path 
 
     Without an invite, returns `chosen_dir` or the parent of all default state directories.
     """
-    import platformdirs
-
-    from decentra.config import PeerConfig, parse_config
-    from decentra.runs.identity import get_peer_name
-    from decentra.runs.peer_state import state_dir
-
     if invite is None:
         return chosen_dir or platformdirs.user_state_path("decentra")
     settings = {"name": name or get_peer_name(invite), "dir": chosen_dir}
@@ -151,10 +145,6 @@ def resolve_state_dir(invite: Invite | None, name: str | None, chosen_dir: Path 
 
 
 def _print_findings(findings: Sequence[Finding]) -> None:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
     console = Console(markup=False)
     table = Table("check", "", "result", box=None, pad_edge=False)
     for finding in findings:

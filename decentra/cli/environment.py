@@ -14,8 +14,11 @@ import warnings
 from collections.abc import Sequence
 from itertools import pairwise
 
+lazy import psutil
+
 from decentra.errors import without_escapes
 from decentra.runtime.cgroups import cpu_quota
+lazy from decentra.runtime.system import count_cores
 
 HIDDEN_ARGUMENTS_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
 OPENMP_VARIABLES = {"OMP_WAIT_POLICY": "PASSIVE"}
@@ -63,10 +66,6 @@ def configure_threads() -> None:
     for name, value in OPENMP_VARIABLES.items():
         os.environ.setdefault(name, value)
     if cpu_quota() is not None:
-        import psutil
-
-        from decentra.runtime.system import count_cores
-
         num_threads = min(count_cores(), psutil.cpu_count(logical=False) or count_cores())
         os.environ.setdefault("OMP_NUM_THREADS", str(num_threads))
 

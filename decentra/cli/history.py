@@ -10,6 +10,9 @@ import typer
 
 from decentra.cli.app import InviteArg, JsonOpt, app, configure_logging, parse_invite_argument
 from decentra.cli.output import print_json
+lazy from decentra.monitoring.history_report import describe_history, summarise_history
+lazy from decentra.runs.reading.sources import fetch_history
+lazy from decentra.runtime.event_loop import run_once
 
 
 @app.command()
@@ -23,10 +26,6 @@ def history(
 ) -> None:
     """Plot each peer's losses, show token counts, and verify the signed record of all updates."""
     configure_logging()
-    from decentra.monitoring.history_report import describe_history, summarise_history
-    from decentra.runs.reading.sources import fetch_history
-    from decentra.runtime.event_loop import run_once
-
     invite = parse_invite_argument(invite_source)
     run_history = run_once(lambda: fetch_history(invite))
     totals = summarise_history(run_history, csv_file)

@@ -6,6 +6,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+lazy from rich.console import Console
+lazy from rich.table import Table
+
 from decentra.errors import (
     DecentraError,
     ExitCode,
@@ -39,9 +42,6 @@ def print_answer(answer: str, *, as_json: bool) -> None:
 
 def print_table(rows: Mapping[str, object]) -> None:
     """Prints names and values in two columns."""
-    from rich.console import Console
-    from rich.table import Table
-
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column(style="dim", no_wrap=True)
     table.add_column()

@@ -32,6 +32,8 @@ from decentra.runtime.units import (
     format_gib,
     pluralise,
 )
+lazy from decentra.devices.plan import PlanRequest, fitting_share, plan_device
+lazy from decentra.devices.survey import read_machine
 
 
 def base_model_name(manifest: Manifest) -> str:
@@ -246,10 +248,6 @@ def _describe_memory(manifest: Manifest) -> str:
 
 def describe_fit(manifest: Manifest) -> str:
     """Returns a description of whether this machine can train on full-length sequences."""
-    # Imported here because these modules load libraries that `host` does not need.
-    from decentra.devices.plan import PlanRequest, fitting_share, plan_device
-    from decentra.devices.survey import read_machine
-
     machine = read_machine()
     try:
         num_experts = fitting_share(machine, manifest, PlanRequest())

@@ -4,14 +4,12 @@
 centralised training on all peers' data, and "alone" is local-only training on each peer's data.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -32,10 +30,9 @@ from decentra.cli.output import print_json
 from decentra.data.files import check_locations
 from decentra.errors import ConfigError, DataError
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from decentra.config import ColumnMap
-    from decentra.simulation.partition import Partition
+lazy from decentra.config import ColumnMap, PeerConfig, parse_config
+lazy from decentra.simulation.partition import Partition
+lazy from decentra.simulation.report import ALL_PEERS
 
 MAX_PEERS = 200  # splitting a table keeps one file open per peer
 
@@ -106,8 +103,6 @@ def simulate(
 
     Example: decentra simulate my-run --data anna.csv --data ben.csv --test test.csv
     """
-    from decentra.config import PeerConfig, parse_config
-
     test = test or []
     if split is None and (by is not None or dirichlet is not None):
         raise ConfigError("--by and --dirichlet require --split, the number of peers")
@@ -159,8 +154,6 @@ def simulate(
 
 
 def _name_peers(data: Sequence[str], test: Sequence[str]) -> tuple[Locations, Locations]:
-    from decentra.simulation.report import ALL_PEERS
-
     names = [Path(os.path.abspath(location)).stem for location in data]
     if len(set(names)) < len(names):  # as in anna/train.csv and ben/train.csv
         names = [f"{name}-{number}" for number, name in enumerate(names, start=1)]

@@ -1,14 +1,16 @@
 """`decentra status`: shows the state of a run once, continuously, or when the run has ended."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy import asyncio
 
 import typer
+lazy from rich.console import Console, RenderableType
+lazy from rich.live import Live
+lazy from rich.text import Text
 
 from decentra.cli.app import (
     InviteArg,
@@ -22,14 +24,15 @@ from decentra.cli.app import (
 from decentra.cli.output import print_error, print_json
 from decentra.errors import Unreachable
 from decentra.runtime.system import shell_command
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-
-    from decentra.monitoring.report import RunReport
-    from decentra.protocol.auth.invite import Invite
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import StopRequest
+lazy from decentra.monitoring.outcome import describe_failure
+lazy from decentra.monitoring.report import RunReport
+lazy from decentra.monitoring.status import build_status
+lazy from decentra.monitoring.terminal import render_status
+lazy from decentra.monitoring.waiting import wait_for_end
+lazy from decentra.protocol.auth.invite import Invite
+lazy from decentra.runs.reading.sources import HostOrPeers
+lazy from decentra.runs.run_dir import RunDir
+lazy from decentra.runtime.event_loop import StopRequest, run_main, run_once
 
 RECONNECT_TIMEOUT_S = 600.0  # long enough for the host's machine to reboot
 
@@ -72,8 +75,6 @@ def status(
         _wait(invite_source, interval_s, patience_s, as_json=as_json, with_modules=details)
         return
     configure_logging()
-    from decentra.runtime.event_loop import run_main, run_once
-
     invite = parse_invite_argument(invite_source)
     run_dir = organiser_folder(invite_source)
     if watch and not as_json:
@@ -87,10 +88,6 @@ def status(
 
 
 def _print_status(snapshot: RunReport, *, with_modules: bool) -> None:
-    from rich.console import Console
-
-    from decentra.monitoring.terminal import render_status
-
     Console(markup=False).print(render_status(snapshot, with_modules=with_modules))
 
 
@@ -99,11 +96,6 @@ def _wait(
 ) -> None:
     """Prints the run's final status, and exits with the code of its outcome."""
     configure_plain_logging()
-    from decentra.monitoring.outcome import describe_failure
-    from decentra.monitoring.status import build_status
-    from decentra.monitoring.waiting import wait_for_end
-    from decentra.runtime.event_loop import run_once
-
     source = _parse_source(invite_source)
     ended = run_once(lambda: wait_for_end(source, interval_s, patience_s))
     snapshot = build_status(ended.status, run_dir=organiser_folder(invite_source))
@@ -119,8 +111,6 @@ def _wait(
 
 def _parse_source(text: str) -> Invite | RunDir:
     """Returns the run directory that `text` names, even if its host has yet to write an invite."""
-    from decentra.runs.run_dir import RunDir
-
     run = RunDir(Path(os.path.expanduser(text.strip())))
     # `text` may be an invite. Invites are too long for a file name, so `Path.is_dir` would raise.
     if os.path.isdir(run.host) or organiser_folder(text) is not None:
@@ -129,9 +119,6 @@ def _parse_source(text: str) -> Invite | RunDir:
 
 
 async def _fetch_snapshot(invite: Invite, run_dir: Path | None) -> RunReport:
-    from decentra.monitoring.status import build_status
-    from decentra.runs.reading.sources import HostOrPeers
-
     try:
         async with HostOrPeers(invite) as source:
             return build_status(await source.live_status(), run_dir=run_dir)
@@ -154,14 +141,6 @@ async def _watch(
     with_modules: bool,
 ) -> None:
     """Refreshes the status every `interval_s` seconds, until Ctrl-C or the end of the run."""
-    import asyncio
-
-    from rich.text import Text
-
-    from decentra.monitoring.status import build_status
-    from decentra.monitoring.terminal import render_status
-    from decentra.runs.reading.sources import HostOrPeers
-
     async with HostOrPeers(invite) as source:
         with _open_display() as display:
             while not stop.event.is_set():
@@ -180,9 +159,6 @@ async def _watch(
 @contextmanager
 def _open_display() -> Iterator[Callable[[RenderableType], None]]:
     """Yields a display function that redraws in a terminal, and appends to any other stdout."""
-    from rich.console import Console
-    from rich.live import Live
-
     console = Console(markup=False)
     if not console.is_terminal:
         yield console.print

@@ -29,6 +29,8 @@ from decentra.data.files import check_locations
 from decentra.errors import ConfigError, OutOfMemory
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
+lazy from decentra.config import PeerConfig, parse_config, parse_settings
+lazy from decentra.runs.model_names import check_base_model
 
 
 @app.command()
@@ -99,9 +101,6 @@ def train(
 
     Example: decentra train anna --model HuggingFaceTB/SmolLM2-135M-Instruct --data anna.jsonl
     """
-    from decentra.config import PeerConfig, parse_config, parse_settings
-    from decentra.runs.model_names import check_base_model
-
     check_base_model(model)
     check_locations(data)
     if encoder is not None and not embed:

@@ -9,7 +9,6 @@ This module performs no I/O.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
 
 from decentra.errors import ConfigError, VersionMismatch
 
@@ -73,7 +72,7 @@ IMPLIED = ImpliedSettings(
     sparse_codec="topk256",
     fast_uplink="20mbit",
     scheduler="warmup_stable_decay",
-    sft=MappingProxyType(
+    sft=frozendict(
         {
             "per_device_train_batch_size": 8,
             "gradient_accumulation_steps": 1,

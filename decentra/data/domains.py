@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
+lazy from pydoc_data.topics import topics
 
 from decentra.errors import DataError
 
@@ -101,8 +102,6 @@ def _read_code() -> Iterator[bytes]:
 
 def _read_prose() -> Iterator[bytes]:
     """Yields the topics of Python's language reference."""
-    from pydoc_data.topics import topics  # Imported lazily because the module is 700 kB.
-
     for topic in _shuffle(topics):
         yield topics[topic].encode()
 

@@ -9,7 +9,6 @@ performs no I/O or tokenization.
 """
 
 import json
-import os
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -34,6 +33,7 @@ from decentra.data.chats import (
     to_text,
 )
 from decentra.data.credentials import describe_credential, find_credential
+from decentra.runtime.text import common_prefix
 
 EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction and output, or text"
 MAX_ROW_CHARACTERS = 16_000_000  # Tokenizing a row takes over 100 bytes per character.
@@ -345,8 +345,7 @@ def _extract_pair(raw: dict[str, Any], pair: preferences.AnswerPair) -> dict[str
 
 
 def _split_implicit_prompt(chosen: str, rejected: str) -> dict[str, Any]:
-    # The arguments are not paths, so a character-wise prefix is intended.
-    common_start = os.path.commonprefix([chosen[:-1], rejected])  # noqa: RUF071
+    common_start = common_prefix([chosen[:-1], rejected])
     prompt = _IMPLICIT_PROMPT.match(common_start)
     if prompt is None:
         raise UnusableRow("no prompt column, and the two answers do not start with a common prompt")

@@ -25,6 +25,8 @@ from typing import Any
 from urllib.parse import quote
 
 from pydantic import BaseModel
+lazy from pyarrow import types
+lazy from pyarrow.parquet import ParquetFile
 
 from decentra.config import DatasetFile, DatasetSpec
 from decentra.config.dataset import CONVERTED_BRANCH, CONVERTED_FILE, is_folder_url, quote_path
@@ -94,8 +96,6 @@ class Block(BaseModel):
 
 def check_text_type(file: str, column: Any) -> None:
     """Raises DataError unless the Arrow field `column` has a string or binary type."""
-    from pyarrow import types
-
     kind = column.type.value_type if types.is_dictionary(column.type) else column.type
     strings = (types.is_string, types.is_large_string, types.is_string_view, types.is_null)
     binaries = (types.is_binary, types.is_large_binary, types.is_binary_view)
@@ -242,8 +242,6 @@ class _BlockDecoder:
             raise DataError(damage)
 
     def _open(self, file: DatasetFile) -> Any:
-        from pyarrow.parquet import ParquetFile
-
         if file.name in self._files:
             return self._files[file.name]
         if len(self._files) >= MAX_OPEN_FILES:

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
+lazy from huggingface_hub import constants
 
 from decentra.config import DatasetSpec
 from decentra.config.dataset import is_folder_url, quote_url
@@ -48,8 +49,6 @@ DOWNLOADING = "downloading rows of the dataset"
 
 def hub_folder_url(pinned_name: str) -> str:
     """Returns the base URL of the files of the Hub dataset `owner/name@commit`."""
-    from huggingface_hub import constants
-
     name, _, commit = pinned_name.partition("@")
     return f"{constants.ENDPOINT}/datasets/{name}/resolve/{commit}/"
 

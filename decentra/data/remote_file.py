@@ -5,8 +5,6 @@ URL, so redirects and response sizes are validated, and no credentials are sent 
 use the Hub client's HTTP library, and therefore its certificates and proxy settings.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import ipaddress
@@ -22,13 +20,14 @@ from functools import cache, partial
 from http import HTTPStatus
 from http.cookiejar import CookieJar, DefaultCookiePolicy
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
+
+lazy import httpx2
+lazy from huggingface_hub import constants
+lazy from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from decentra.errors import DataError, iter_causes
 from decentra.runtime.outages import HUB, Retrier, find_outage
-
-if TYPE_CHECKING:  # The HTTP libraries are slow to import, and most commands do not need them.
-    import httpx2
 
 TIMEOUT_S = 60.0  # The socket idle timeout.
 MAX_REDIRECTS = 10
@@ -52,8 +51,6 @@ class GoneFromHub(DataError):
 
 def is_hub_url(url: str) -> bool:
     """Returns whether `url` belongs to a dataset on the Hub that this machine is set up to use."""
-    from huggingface_hub import constants
-
     return url.startswith(f"{constants.ENDPOINT}/datasets/")
 
 
@@ -64,8 +61,6 @@ def describe_server(url: str) -> str:
 
 @cache
 def _client() -> httpx2.Client:
-    import httpx2
-
     no_cookies = CookieJar(DefaultCookiePolicy(allowed_domains=()))
     headers = {"User-Agent": "decentra", "Accept-Encoding": "identity"}
     try:
@@ -91,8 +86,6 @@ def open_url(url: str, headers: Mapping[str, str] | None = None) -> httpx2.Respo
         httpx2.HTTPError: If the server is unreachable or returns an error status.
         OSError: If the target of a redirect cannot be resolved.
     """
-    import httpx2
-
     try:
         return _follow_redirects(url, headers)
     except (httpx2.HTTPError, httpx2.InvalidURL, UnicodeError) as error:
@@ -157,8 +150,6 @@ def read_body(response: httpx2.Response, max_bytes: int, into: bytearray) -> Non
 
 def describe_failure(error: Exception) -> str:
     """Returns a short reason for an error of `open_url`, without the signed URL of a redirect."""
-    import httpx2
-
     if outage := find_outage(error):
         return outage.reason
     if isinstance(error, httpx2.HTTPStatusError):
@@ -235,8 +226,6 @@ class RemoteFile(io.RawIOBase):
         super().close()
 
     def _fetch_with_retries(self, start: int, num_bytes: int) -> bytes:
-        import httpx2
-
         try:
             return self._retrier.call(partial(self._fetch, start, num_bytes, bytearray()))
         except (httpx2.HTTPError, OSError) as error:
@@ -267,8 +256,6 @@ class RemoteFile(io.RawIOBase):
 
     def _open(self, headers: dict[str, str]) -> httpx2.Response:
         """Requests the file, bypassing the Hub's rate limit while the CDN's signed URL is valid."""
-        import httpx2
-
         if not is_hub_url(self._url):
             return open_url(self._url, headers)
         if self._cdn_url is not None:
@@ -281,9 +268,6 @@ class RemoteFile(io.RawIOBase):
         return response
 
     def _open_at_hub(self, headers: dict[str, str]) -> httpx2.Response:
-        import httpx2
-        from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
-
         credentials = build_hf_headers() if self._with_token else {}
         try:
             return open_url(self._url, credentials | headers)

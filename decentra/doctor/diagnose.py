@@ -15,6 +15,9 @@ from decentra.doctor.finding import Finding, Level
 from decentra.doctor.local_host import LocalHost, check_reach, explain_no_response
 from decentra.errors import ConfigError
 from decentra.protocol.auth.invite import Invite
+lazy from decentra.devices.forecast import lr_warning
+lazy from decentra.devices.plan import PlanRequest
+lazy from decentra.devices.survey import plan_local_device
 
 HOST_PORTS = (7410, 7411)  # Default ports of the bootstrap node and the averaging service.
 
@@ -64,8 +67,6 @@ async def diagnose(
 
 
 def _check_run(manifest: Manifest) -> list[Finding]:
-    from decentra.devices.forecast import lr_warning
-
     findings = []
     if manifest.kind is not RunKind.CUSTOM:
         findings.append(_check_memory_for_run(manifest))
@@ -77,9 +78,6 @@ def _check_run(manifest: Manifest) -> list[Finding]:
 
 
 def _check_memory_for_run(manifest: Manifest) -> Finding:
-    from decentra.devices.plan import PlanRequest
-    from decentra.devices.survey import plan_local_device
-
     check = "memory for this run"
     try:
         plan = plan_local_device(manifest, PlanRequest())

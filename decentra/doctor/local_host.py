@@ -20,6 +20,8 @@ from decentra.runtime.transport.reachability import (
     format_reachability_options,
     widest_scope,
 )
+lazy from decentra.averaging.client import AveragingClient
+lazy from decentra.gossip.service_pipe import ServicePipes
 
 CHECK = "reach"
 
@@ -97,9 +99,6 @@ async def _check_relay(service: str, invite: Invite) -> Finding:
 
 
 async def _responds(service: str, invite: Invite) -> bool:
-    from decentra.averaging.client import AveragingClient
-    from decentra.gossip.service_pipe import ServicePipes
-
     trust = TrustChain(invite.run_id, invite.run_public)
     client = AveragingClient((service,), trust, token=invite.token, pipes=ServicePipes())
     try:

@@ -20,6 +20,7 @@ from decentra.doctor.finding import Finding, Level, failure
 from decentra.errors import DecentraError, PortTaken
 from decentra.runtime.system import shell_command
 from decentra.runtime.units import GIB, format_gib
+lazy from decentra.gossip.p2p.address import claim_ports
 
 MIN_DISK_BYTES = 1 * GIB
 RECOMMENDED_DISK_BYTES = 8 * GIB  # A peer's default disk quota for weights and updates.
@@ -118,8 +119,6 @@ def check_ports(ports: Sequence[int], host: str = "0.0.0.0") -> list[Finding]:
 
 
 def _check_port(host: str, port: int) -> Finding:
-    from decentra.gossip.p2p.address import claim_ports
-
     check = f"port {port}"
     use_other_port = "host on another port with --bootstrap-port and --service-port"
     try:

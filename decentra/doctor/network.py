@@ -7,8 +7,6 @@ Terms:
 - relay: a public node that forwards traffic to a host without an open port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time
@@ -16,7 +14,6 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from decentra.doctor.finding import Finding, Level, failure
 from decentra.errors import ConfigError, DecentraError, Refused, Unreachable
@@ -25,11 +22,16 @@ from decentra.protocol.auth.invite import Invite
 from decentra.runtime.system import DiscardedEvents
 from decentra.runtime.transport.reachability import Scope, describe_limit, widest_scope
 from decentra.runtime.units import DAY_S
-
-if TYPE_CHECKING:
-    from decentra.config import Manifest
-    from decentra.gossip.p2p.node import GossipNode
-    from decentra.protocol.auth.credentials import TrustChain
+lazy from decentra.averaging.client import AveragingClient
+lazy from decentra.averaging.proxy_pipes import check_tunnel, proxied_addresses
+lazy from decentra.config import Manifest
+lazy from decentra.gossip.p2p.address import parse_multiaddr
+lazy from decentra.gossip.p2p.node import GossipNode
+lazy from decentra.gossip.service_pipe import ServicePipes
+lazy from decentra.protocol.auth.credentials import TrustChain
+lazy from decentra.protocol.auth.keys import load_or_create_key
+lazy from decentra.runs.reading.admissions import find_invited_peer_key
+lazy from decentra.runtime.transport.http_proxy import HttpProxy, has_proxy
 
 MAX_CLOCK_SKEW_S = 3.0  # With a larger skew, DHT nodes reject this peer's records.
 CONNECT_TIMEOUT_S = 5.0
@@ -82,9 +84,6 @@ async def probe_node() -> AsyncIterator[tuple[GossipNode | None, Finding]]:
 
 async def _start_node(key_file: Path) -> tuple[GossipNode, float]:
     """Starts a p2p node and returns it together with its startup time in seconds."""
-    from decentra.gossip.p2p.node import GossipNode
-    from decentra.protocol.auth.keys import load_or_create_key
-
     load_or_create_key(key_file)
     start_s = time.perf_counter()
     async with asyncio.timeout(NODE_START_TIMEOUT_S):
@@ -177,8 +176,6 @@ def downgrade_if_service_works(findings: Sequence[Finding]) -> list[Finding]:
 
 
 async def _check_bootstrap_node(multiaddress: str, node: GossipNode | None) -> Finding:
-    from decentra.gossip.p2p.address import parse_multiaddr
-
     try:
         address = parse_multiaddr(multiaddress)
     except ConfigError as error:
@@ -226,11 +223,6 @@ async def check_service(
     Returns:
         A tuple of the findings and the run's manifest, which is None if the request failed.
     """
-    from decentra.averaging.client import AveragingClient
-    from decentra.gossip.service_pipe import ServicePipes
-    from decentra.protocol.auth.credentials import TrustChain
-    from decentra.runs.reading.admissions import find_invited_peer_key
-
     trust = TrustChain(invite.run_id, invite.run_public)
     now_s = time.time() if wall_s is None else wall_s
     findings = [_check_token(invite, trust, now_s)]
@@ -274,9 +266,6 @@ async def check_proxy(services: Sequence[str], *, is_needed: bool) -> list[Findi
     Returns:
         A list with one finding for the proxy, or an empty list if no proxy is configured.
     """
-    from decentra.averaging.proxy_pipes import check_tunnel, proxied_addresses
-    from decentra.runtime.transport.http_proxy import HttpProxy, has_proxy
-
     if not has_proxy():
         return []
     try:

@@ -9,15 +9,12 @@ Each tunnel only copies bytes, so TLS remains end-to-end. Importing hivemind tak
 so it is deferred until a relayed address is first used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import tempfile
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from decentra.errors import ConfigError, Unreachable
 from decentra.ids import PeerId
@@ -26,10 +23,8 @@ from decentra.protocol.addresses import split_relayed
 from decentra.runtime.system import DiscardedEvents
 from decentra.runtime.transport.streams import StreamPair, splice
 from decentra.runtime.transport.unix_sockets import UnixForwarder
-
-if TYPE_CHECKING:
-    from decentra.gossip.p2p.daemon import Stream
-    from decentra.gossip.p2p.node import GossipNode
+lazy from decentra.gossip.p2p.daemon import Stream
+lazy from decentra.gossip.p2p.node import GossipNode
 
 PROTOCOL = "/decentra/service"
 CONNECT_S = timing.CALL_S

@@ -4,12 +4,9 @@ This is the organiser's client. The averaging service records each command in th
 are signed with the run key, the organiser's private key.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from decentra.averaging.admin_commands import encode_stage_command
 from decentra.averaging.client import AveragingClient
@@ -29,9 +26,9 @@ from decentra.runs.run_dir import INVITE_FILE, LOG_FILE, RunDir
 from decentra.runtime.event_loop import locked_dir
 from decentra.runtime.system import DiscardedEvents
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
-
-if TYPE_CHECKING:
-    from decentra.averaging.service import Service
+lazy from decentra.averaging.service import Service
+lazy from decentra.host.service import averaging_service
+lazy from decentra.runs.reading.reader import open_reader
 
 _DATA_COMMANDS = ("restore-points", "snapshot")  # These return JSON instead of a message.
 
@@ -111,8 +108,6 @@ class AdminClient:
                 and the whole run returns to a round before that peer's first delta.
             lr_factor: The new learning rate multiplier. None leaves it unchanged.
         """
-        from decentra.runs.reading.reader import open_reader
-
         points = await self._restore_points()
         invite = replace(self._run.invite(), services=self._services)
         async with open_reader(invite, needs_weights=False) as reader:
@@ -172,8 +167,6 @@ async def open_admin_client(
     If no host has this directory open, a temporary service is started in this process, unless the
     run's log is on another machine. The arguments and exceptions are the same as for `AdminClient`.
     """
-    from decentra.host.service import averaging_service
-
     manifest = run.manifest()
     with ExitStack() as stack:
         is_hosted_here = (run.host / LOG_FILE).exists() or not (run.host / INVITE_FILE).exists()

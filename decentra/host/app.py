@@ -10,15 +10,13 @@ Invites are signed with the run key, the organiser's private key. Without that k
 runs, but creates no invites.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
@@ -66,11 +64,13 @@ from decentra.runtime.transport.hostnames import (
 from decentra.runtime.transport.reachability import Scope, get_scope
 from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE
-
-if TYPE_CHECKING:
-    from decentra.gossip.p2p.address import Address
-    from decentra.peer.agent import Agent
-    from decentra.runs.access import RunAccess
+lazy from decentra.gossip.p2p.address import Address, parse_multiaddr
+lazy from decentra.gossip.service_pipe import serve_pipes
+lazy from decentra.monitoring.page import host_status, serve_host_page
+lazy from decentra.peer.agent import Agent
+lazy from decentra.peer.app import open_peer
+lazy from decentra.runs.access import RunAccess
+lazy from decentra.runs.reading.admissions import register_state_dir
 
 
 @dataclass(frozen=True)
@@ -226,8 +226,6 @@ def _list_peers(running: RunningService) -> Iterable[PeerView]:
 
 
 def _collect_warnings(running: RunningService, run: RunDir) -> dict[str, str]:
-    from decentra.monitoring.page import host_status
-
     return host_status(running.service, running.evaluations, run.root)["warnings"]
 
 
@@ -250,8 +248,6 @@ async def _open_to_peers(
     events: EventSink,
 ) -> HostAddresses:
     """Sets up port forwarding, creates the invites and starts the web page."""
-    from decentra.monitoring.page import serve_host_page
-
     node = _node_address(agent.hello.addresses, options.address.host)
     endpoint = await open_endpoint(stack, options.address, running.port, node.port, events)
     run.save_service_port(ServicePort(running.port, is_forwarded=bool(endpoint.forwarded_ports)))
@@ -312,9 +308,6 @@ async def open_storage_peer(
     Its p2p node is also a bootstrap node. If `relay` is given, the node also forwards relayed
     connections to the averaging service.
     """
-    from decentra.gossip.service_pipe import serve_pipes
-    from decentra.peer.app import open_peer
-
     needs_initial_weights = not (run.host / STATE_FILE).exists()
     await asyncio.to_thread(
         check_initial_checkpoint,
@@ -349,9 +342,6 @@ async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host:
 
     This peer needs no invite, because the service registers it at every startup.
     """
-    from decentra.runs.access import RunAccess
-    from decentra.runs.reading.admissions import register_state_dir
-
     identity = running.server.identity
     chain = TrustChain(identity.chain.run_id, identity.chain.run_public)
     manifest = running.service.manifest
@@ -401,8 +391,6 @@ async def _wait_for_resume(running: RunningService, stop: StopRequest) -> bool:
 
 def _node_address(listen_addresses: Sequence[str], public_host: str) -> Address:
     """Returns a bootstrap node address, preferring the address family of `public_host`."""
-    from decentra.gossip.p2p.address import parse_multiaddr
-
     addresses = [parse_multiaddr(text) for text in listen_addresses if not is_relayed(text)]
     is_ipv6 = ":" in public_host
     same_family = [address for address in addresses if (address.kind == "ip6") == is_ipv6]

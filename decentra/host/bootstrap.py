@@ -10,6 +10,7 @@ from pathlib import Path
 from decentra.runtime.event_loop import StopRequest, locked_dir
 from decentra.runtime.system import EventSink
 from decentra.runtime.transport.relay_limits import RelayLimits
+lazy from decentra.gossip.p2p.node import GossipNode
 
 
 async def run_bootstrap_node(
@@ -39,8 +40,6 @@ async def run_bootstrap_node(
     Raises:
         ConfigError: A port or `state_dir` is in use.
     """
-    from decentra.gossip.p2p.node import GossipNode
-
     with locked_dir(state_dir):
         node = await GossipNode.start(
             state_dir / "identity.key",

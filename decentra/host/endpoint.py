@@ -25,6 +25,7 @@ from decentra.runtime.transport.reachability import (
     format_reachability_options,
     get_scope,
 )
+lazy from decentra.host.upnp import find_router
 
 
 @dataclass(frozen=True)
@@ -127,8 +128,6 @@ async def open_endpoint(
     direct_endpoint = Endpoint(hosts=(choice.host,), services=(service,))
     if not choice.uses_upnp:
         return replace(direct_endpoint, warning=_warning(choice, service, service_port))
-
-    from decentra.host.upnp import find_router
 
     local_host = local_address()
     forwarding = PortForwarding(lambda: find_router(local_address()), events)

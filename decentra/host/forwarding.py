@@ -4,21 +4,16 @@ Two TCP ports are forwarded. The service port is required: it belongs to the ave
 gRPC server that coordinates the run. The p2p port of the host's DHT bootstrap node is optional.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from decentra.errors import Refused, Unreachable
 from decentra.protocol import timing
 from decentra.runtime.system import EventSink
 from decentra.runtime.transport.hostnames import MAX_PORT
-
-if TYPE_CHECKING:  # The UPnP library is slow to import, and most hosts do not need it.
-    from decentra.host.upnp import UpnpRouter
+lazy from decentra.host.upnp import UpnpRouter
 
 OPEN_S = timing.DIAL_S  # Maximum time that the router may delay the host's startup.
 CLOSE_S = timing.DIAL_S

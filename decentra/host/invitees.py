@@ -4,14 +4,11 @@ The command saves each invitee in the run's directory and sends it to the host. 
 deleted once the run's log has the invitee, so a host that was offline finds it at its next start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from decentra.errors import Refused, RejectedPayload, Unreachable
 from decentra.host.admin_client import AdminClient
@@ -20,9 +17,7 @@ from decentra.protocol.auth.credentials import Token
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.system import shell_command
 from decentra.storage.files import Folder
-
-if TYPE_CHECKING:
-    from decentra.averaging.service import Service
+lazy from decentra.averaging.service import Service
 
 SUFFIX = ".json"
 

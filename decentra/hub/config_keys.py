@@ -19,6 +19,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+lazy import transformers
+lazy from transformers import CONFIG_MAPPING, PreTrainedConfig
+lazy from transformers.quantizers.auto import AUTO_QUANTIZATION_CONFIG_MAPPING
+
 from decentra.errors import IntegrityError
 
 Json = dict[str, Any]
@@ -195,16 +199,12 @@ def _is_description(key: str, value: Any) -> bool:
 
 
 def _config_class(model_type: Any) -> Any:
-    from transformers import CONFIG_MAPPING
-
     is_installed = isinstance(model_type, str) and model_type in CONFIG_MAPPING
     return CONFIG_MAPPING[model_type] if is_installed else None
 
 
 def _section_class(config_class: Any, key: str, values: Mapping[str, Any]) -> Any:
     """Returns the config class of a nested sub-config, such as `text_config`."""
-    from transformers import PreTrainedConfig
-
     if issubclass(config_class.sub_configs[key], PreTrainedConfig):
         return config_class.sub_configs[key]
     default_type = getattr(config_class.sub_configs_defaults.get(key), "model_type", None)
@@ -214,8 +214,6 @@ def _section_class(config_class: Any, key: str, values: Mapping[str, Any]) -> An
 @cache
 def _known_keys(config_class: Any) -> frozenset[str]:
     """Returns the keys that the installed transformers version reads for `config_class`."""
-    import transformers
-
     library = Path(transformers.__file__).parent
     shared_sources = [library / name for name in _SHARED_SOURCES]
     referenced_keys = _find_names(shared_sources, _CONFIG_ACCESS_PATTERN)
@@ -236,8 +234,6 @@ def _known_keys(config_class: Any) -> frozenset[str]:
 
 
 def _is_part_of_class(config_class: Any, name: str) -> bool:
-    from transformers import PreTrainedConfig
-
     attribute = inspect.getattr_static(config_class, name, None)
     if isinstance(attribute, property):
         return attribute.fset is None
@@ -260,8 +256,6 @@ def _filter_quantization(values: Mapping[str, Any], dropped: list[str], path: st
         IntegrityError: If the quantization method is unsupported. The section cannot simply be
             dropped, because the weights would then be misinterpreted.
     """
-    from transformers.quantizers.auto import AUTO_QUANTIZATION_CONFIG_MAPPING
-
     method = values.get("quant_method", "bitsandbytes")  # Older bitsandbytes files omit this key.
     if method not in QUANTIZATION_METHODS:
         raise IntegrityError(

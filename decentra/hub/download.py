@@ -14,6 +14,8 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from pathlib import Path
 
+lazy from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_cache
+
 from decentra.config import is_pinned_hub_name
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
@@ -173,8 +175,6 @@ def find_adapter(source: str) -> Path | None:
         ConfigError: If the adapter is on the Hub but its safetensors weights cannot be downloaded.
         IntegrityError: If the sanitiser rejects the adapter config.
     """
-    from huggingface_hub import try_to_load_from_cache
-
     local = _local_folder(source)
     if local is not None:
         return local if (local / sanitiser.ADAPTER_CONFIG).is_file() else None
@@ -255,8 +255,6 @@ def _list_files(
     file list is empty. Otherwise the request is retried until the Hub is available. The list is
     also empty in offline mode.
     """
-    from huggingface_hub import HfApi, constants
-
     if constants.is_offline_mode():
         return name, []
     request = partial(HfApi().model_info, name, revision=folder.name, timeout=LISTING_TIMEOUT_S)
@@ -300,8 +298,6 @@ def _download(
 def _try_download(
     name: str, revision: str | None, file_names: Collection[str], max_bytes: int | None
 ) -> Path:
-    from huggingface_hub import constants, hf_hub_download
-
     missing_by_name = {
         file_name: find_missing_file(name, revision, file_name) for file_name in file_names
     }

@@ -5,6 +5,8 @@ from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Any
 
+lazy from huggingface_hub import constants, errors
+
 from decentra.errors import ConfigError, DecentraError, is_disk_full, iter_causes
 from decentra.runtime.outages import find_outage
 
@@ -41,8 +43,6 @@ def explain_hub_error(
         not_found_message: As for `map_hub_errors`.
         can_log_in: Whether the request would have used the user's token.
     """
-    from huggingface_hub import constants, errors
-
     if is_disk_full(error):
         return (
             f"the download failed because the disk of {constants.HF_HUB_CACHE} is full. "
@@ -70,8 +70,6 @@ def explain_hub_error(
 
 def _explain_answer(error: Any, name: str, not_found_message: str, can_log_in: bool) -> str:
     """Returns a user-facing message for an `HfHubHTTPError`."""
-    from huggingface_hub import constants, errors
-
     status = error.response.status_code
     reason = f"Server message: {_one_line(error.server_message or error)}"
     if isinstance(error, errors.GatedRepoError):

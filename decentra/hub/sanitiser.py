@@ -22,6 +22,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, get_args
 
+lazy import transformers
+lazy from peft import PEFT_TYPE_TO_CONFIG_MAPPING
+
 from decentra.config import ADAPTER
 from decentra.config.prompt_format import PromptFormat, PromptKind
 from decentra.errors import IntegrityError
@@ -291,9 +294,10 @@ def _check_size(name: str, num_bytes: int) -> None:
 
 
 def _version_note(values: Json) -> str:
-    """Returns a note for the warning if a newer transformers version wrote the file, or ""."""
-    # The newer version may use keys that the installed version does not recognise.
-    import transformers
+    """Returns a note for the warning if a newer transformers version wrote the file, or "".
+
+    The newer version may use keys that the installed version does not recognise.
+    """
 
     def major_minor(version: Any) -> list[int]:
         return [int(number) for number in re.findall(r"\d{1,4}", str(version), re.ASCII)[:2]]
@@ -489,8 +493,6 @@ _ADAPTER_METADATA = ("auto_mapping", "eva_config", "runtime_config")
 
 
 def _filter_adapter_config(values: Json, dropped: list[str]) -> Json:
-    from peft import PEFT_TYPE_TO_CONFIG_MAPPING
-
     peft_type = values.get("peft_type")
     if peft_type not in ADAPTER_TYPES:
         raise IntegrityError(

@@ -14,6 +14,15 @@ from http import HTTPStatus
 from pathlib import Path
 
 from filelock import FileLock
+lazy from huggingface_hub import (
+    constants,
+    get_hf_file_metadata,
+    get_session,
+    hf_hub_url,
+    hf_raise_for_status,
+    try_to_load_from_cache,
+)
+lazy from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from decentra.errors import IntegrityError
 from decentra.hub.files import hash_file, is_weights_name
@@ -50,8 +59,6 @@ class HubFile:
 
 def find_missing_file(name: str, revision: str | None, file_name: str) -> HubFile | None:
     """Returns a file's Hub metadata, or None if the file is cached or offline mode is enabled."""
-    from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
-
     is_cached = try_to_load_from_cache(name, file_name, revision=revision) is not None
     if is_cached or constants.is_offline_mode():
         return None
@@ -103,9 +110,6 @@ def _partial_path(blob: Path) -> Path:
 
 
 def _resume_download(file: HubFile, path: Path, on_progress: Callable[[int], None]) -> None:
-    from huggingface_hub import constants, get_session, hf_raise_for_status
-    from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
-
     start = path.stat().st_size
     if start >= file.num_bytes:
         return

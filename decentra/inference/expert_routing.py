@@ -3,18 +3,17 @@
 Shapes: B batch size, T tokens, V vocabulary size, L MoE layers, E experts, K experts per token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+lazy from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from decentra.errors import ConfigError
 from decentra.inference.routing.library import is_library
@@ -26,9 +25,6 @@ from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.hf.tokenizer import decode, load_tokenizer
 from decentra.models.moe.experts import count_experts, expert_layers
 from decentra.runs.loading import load_base
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 
 @dataclass(frozen=True)

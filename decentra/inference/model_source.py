@@ -3,14 +3,13 @@
 This module does not load weights into memory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
+
+lazy from transformers import PreTrainedConfig, PreTrainedTokenizerBase
 
 from decentra.hub.download import download_model_or_adapter, resolve_model
 from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG, TOKENIZER_FILE
@@ -23,9 +22,8 @@ from decentra.runs.loading import get_adapter_base
 from decentra.runs.model_names import check_model_source
 from decentra.runs.run_dir import MANIFEST_FILE, read_invite
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
+lazy from decentra.runs.exporting import export
+lazy from decentra.runtime.event_loop import run_once
 
 
 @contextmanager
@@ -54,9 +52,6 @@ def open_model(source: str) -> Iterator[Path]:
 
 
 def _pull(source: Invite | Path) -> Iterator[Path]:
-    from decentra.runs.exporting import export
-    from decentra.runtime.event_loop import run_once
-
     with TemporaryDirectory(prefix="decentra-") as temporary:
         folder = Path(temporary) / "model"
         with activity.step("getting the model"):

@@ -12,8 +12,6 @@ All experts in a layer share one A per projection.
 Shapes: T tokens, E experts, R rank, O outputs, I inputs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -21,12 +19,15 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import safetensors.torch
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+lazy from peft import LoraConfig, get_peft_model
+lazy from peft.tuners.lora.layer import LoraLayer, ParamWrapper
+lazy from transformers import Conv1D, PreTrainedConfig, PreTrainedModel
 
 from decentra.errors import ConfigError
 from decentra.hub.files import save_tensors
@@ -45,12 +46,7 @@ from decentra.models.moe.experts import (
 )
 from decentra.models.new_adapter import draw_lora_a
 from decentra.models.size import find_unsplittable_reason
-
-if TYPE_CHECKING:
-    from peft import LoraConfig
-    from transformers import PreTrainedConfig, PreTrainedModel
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 # A fixed alpha lets one learning rate work for all ranks (LoRA, arXiv 2106.09685, section 4.1).
 DENSE_ALPHA = 16
@@ -99,9 +95,6 @@ def make_lora_config(
     Raises:
         ConfigError: If the rank is out of range or the targets do not match the model.
     """
-    from peft import LoraConfig
-    from transformers import Conv1D
-
     if not 1 <= rank <= MAX_RANK:
         raise ConfigError(f"--lora-rank: expected 1 to {MAX_RANK}, got {rank}")
     has_experts = find_unsplittable_reason(meta_model) is None
@@ -393,9 +386,6 @@ def peft_layers(model_config: PreTrainedConfig, config: LoraConfig) -> Iterator[
     PEFT's layer names depend on the order in which it wraps the layers. To get the exact names,
     this function applies PEFT to a model on the meta device.
     """
-    from peft import get_peft_model
-    from peft.tuners.lora.layer import LoraLayer, ParamWrapper
-
     with torch.device("meta"):
         peft_model = get_peft_model(build_meta_model(model_config), deepcopy(config))
     for name, layer in peft_model.named_modules():

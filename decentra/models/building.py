@@ -6,17 +6,16 @@ tensors are never allocated, so peak memory during loading does not exceed the s
 model.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+lazy from transformers import PreTrainedConfig, PreTrainedModel
 
 from decentra.hub.files import CONFIG_FILE
 from decentra.models.checkpoints import ReadTensor, write_model
@@ -31,9 +30,6 @@ from decentra.models.moe.experts import (
     separate_experts,
 )
 from decentra.models.moe.frozen import FrozenStorage
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedModel
 
 EXACT = FrozenStorage(bits=32)  # stores frozen experts in full precision
 CPU = torch.device("cpu")

@@ -11,8 +11,6 @@ This module converts between checkpoint names and per-expert names with the tran
 mapping. It holds at most one layer in memory.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -20,7 +18,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor
@@ -33,6 +31,7 @@ from transformers.core_model_loading import (
     rename_source_key,
     revert_weight_conversion,
 )
+lazy from transformers import PreTrainedConfig, PreTrainedModel
 
 from decentra.errors import IntegrityError
 from decentra.hub.files import TensorFiles, write_weights
@@ -43,9 +42,6 @@ from decentra.models.hf.pretrained import check_fits_weights
 from decentra.models.hf.quantization import is_dequantized, saved_quantization
 from decentra.models.hf.weight_samples import find_saved_name
 from decentra.models.moe.experts import FusedTensor, fused_tensors
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedModel
 
 ReadTensor = Callable[[str], Tensor]
 ChangeTensor = Callable[[Tensor], Tensor]

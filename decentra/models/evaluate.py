@@ -5,22 +5,16 @@ The text is split into windows, which are sequences of equal length that are eva
 Shapes: N tokens in the text, W windows, B batch, T sequence length, V vocabulary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
+lazy from transformers import PreTrainedConfig
 
 from decentra.errors import ConfigError, DataError
 from decentra.models.hf.architecture import count_positions
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 Tokens = Tensor | Sequence[int]  # token ids [N]
 

@@ -4,16 +4,14 @@ The commands that derive a new model from existing checkpoints, for example by m
 these functions. An existing model is never overwritten.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+lazy from transformers import PreTrainedConfig
 
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
@@ -24,9 +22,6 @@ from decentra.models.hf.meta_model import build_meta_model, check_is_causal_lm
 from decentra.models.hf.portable import write_portable
 from decentra.models.hf.quantization import saved_quantization
 from decentra.storage.output_folder import SCRATCH_PREFIX, check_writable, top_level_names
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig
 
 
 def open_checkpoint(folder: Path) -> CheckpointReader:

@@ -3,10 +3,8 @@
 Shapes: T tokens in the current sequence, N new tokens, B prompts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -15,9 +13,7 @@ from torch.nn.utils.rnn import pad_sequence
 from decentra.models.evaluate import check_tokens
 from decentra.models.hf.architecture import count_positions
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 BATCH_TOP_K = 50
 

@@ -6,23 +6,18 @@ layer, gets its own pair of factors A and B, with the LoRA scale folded into B.
 Shapes: E experts, R rank, O outputs, I inputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+lazy from peft import LoraConfig
+lazy from transformers import PreTrainedConfig
 
 from decentra.errors import ConfigError
 from decentra.hub.sanitiser import MAX_RANK
 from decentra.models.adapters import add_product, check_peft_tensors, peft_layers
 from decentra.models.checkpoints import CheckpointReader, ReadTensor
-
-if TYPE_CHECKING:
-    from peft import LoraConfig
-    from transformers import PreTrainedConfig
 
 
 @dataclass(frozen=True)
@@ -143,8 +138,6 @@ def to_peft(
 
 
 def _make_config(changes: LoraFactors) -> LoraConfig:
-    from peft import LoraConfig
-
     rank = max(len(change.a_RI) for change in changes.values())
     if rank > MAX_RANK:
         raise ConfigError(f"the merged rank {rank} exceeds the maximum of {MAX_RANK}; pass --whole")

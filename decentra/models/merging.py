@@ -5,15 +5,14 @@ them. `save_pretrained` would use the conventions of the installed transformers 
 and Ollama, for example, would then fail to find `rope_theta`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
+lazy from transformers import Conv1D, PreTrainedConfig
 
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
@@ -24,9 +23,6 @@ from decentra.models.hf.dtypes import DEFAULT_DTYPE, to_saved_dtype
 from decentra.models.hf.meta_model import build_meta_model, load_model_config
 from decentra.models.hf.quantization import is_bitsandbytes, is_dequantized, saved_quantization
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig
 
 
 def merge_adapter(
@@ -72,8 +68,6 @@ def _sections(settings: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _open_dequantized(base: Path, config: PreTrainedConfig) -> TensorFiles:
-    from transformers import Conv1D
-
     settings = saved_quantization(config)
     if settings is None:
         return TensorFiles(base)

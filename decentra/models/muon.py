@@ -15,6 +15,7 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor
+lazy from torch.distributed.tensor import DTensor, Shard
 
 from decentra.models.sharing.sharding import is_sharded, local_part
 
@@ -122,8 +123,6 @@ def _orthogonalize_shards(shards_BOI: Tensor, reference: Any, num_fused: int) ->
     The iteration needs whole matrices. The ranks exchange their shards so that each receives a
     part of the batch, and then exchange the results. No matrix is computed twice.
     """
-    from torch.distributed.tensor import DTensor, Shard
-
     full_meta = torch.empty(len(shards_BOI), *reference.shape, device="meta")
     matrix_placements = [
         Shard(placement.dim + 1) if placement.is_shard() else placement

@@ -3,18 +3,17 @@
 Shapes: B batch, T tokens, V vocabulary, D hidden, N = B * T.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from math import sqrt
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+lazy from transformers import CONFIG_MAPPING, PreTrainedConfig, PreTrainedModel
 
 from decentra.deltas.fragments.tensor_kinds import is_hidden_matrix, is_router
 from decentra.errors import ConfigError
@@ -25,9 +24,6 @@ from decentra.models.hf.meta_model import build_meta_model, check_is_causal_lm, 
 from decentra.models.moe import routers
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.seeding import make_generator
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedModel
 
 # A byte-level Qwen3-MoE with 1.45 M parameters.
 DEFAULT_CONFIG: Mapping[str, Any] = {
@@ -66,8 +62,6 @@ def make_config(values: Mapping[str, Any]) -> PreTrainedConfig:
     Raises:
         ConfigError: If the model type is unknown or is not a causal language model.
     """
-    from transformers import CONFIG_MAPPING
-
     if "model_type" not in values:
         check_keys(DEFAULT_CONFIG, values)
         values = {**DEFAULT_CONFIG, **values}

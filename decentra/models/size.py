@@ -5,12 +5,11 @@ fused tensors. decentra splits these into one module per expert where possible, 
 train a subset of the experts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from torch import Tensor, nn
+lazy from transformers import PreTrainedConfig, PreTrainedModel
 
 from decentra.config import ModelSize
 from decentra.ids import DENSE, ModuleId, expert_module
@@ -18,9 +17,6 @@ from decentra.models.hf.architecture import get_embedding
 from decentra.models.hf.meta_model import count_parameters
 from decentra.models.hf.quantization import is_dequantized, possible_bits, saved_quantization
 from decentra.models.moe.experts import count_experts, fused_modules, projection_names
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedModel
 
 # Config keys that different model families use for the number of experts per token.
 _TOP_K_KEYS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", "moe_top_k")

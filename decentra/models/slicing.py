@@ -1,12 +1,8 @@
 """Derives the configuration of a smaller model that uses only a model's first layers."""
 
-from __future__ import annotations
-
 from copy import deepcopy
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig
+lazy from transformers import PreTrainedConfig
 
 
 def slice_config(config: PreTrainedConfig, num_layers: int) -> PreTrainedConfig:

@@ -13,18 +13,16 @@ follows:
 If the inputs conflict, a warning reports which value was used.
 """
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+lazy from transformers import PreTrainedConfig
 
 from decentra.config import ADAPTER
 from decentra.errors import IntegrityError
@@ -47,9 +45,6 @@ from decentra.modular.sources import Source
 from decentra.protocol import names
 from decentra.runtime import activity
 from decentra.storage.files import check_free_disk
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig
 
 
 @dataclass(frozen=True)

@@ -12,18 +12,17 @@ Shapes: M adapters, W windows per adapter, T tokens per window, N = W * T, I inp
 O output features, R rank.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import accelerate
 import torch
 from torch import Tensor, nn
+lazy from transformers import PreTrainedModel
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.models.checkpoints import CheckpointReader
@@ -32,9 +31,6 @@ from decentra.models.hf.architecture import count_positions
 from decentra.models.hf.meta_model import build_without_weights
 from decentra.models.lora_factors import LoraFactors, LowRankChange, add_changes
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedModel
 
 MAX_TOKENS = 12_288  # total over all adapters, but each adapter gets at least one window
 MIN_WINDOW_TOKENS = 256

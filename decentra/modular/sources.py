@@ -4,8 +4,6 @@ A *source* is one such input: a full model or a PEFT adapter. Its auxiliary file
 other than the weights, such as the tokenizer and the licence.
 """
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Sequence
@@ -13,9 +11,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from huggingface_hub import constants
+lazy from transformers import PreTrainedConfig, PreTrainedTokenizerBase
 
 from decentra.config import is_pinned_hub_name
 from decentra.errors import ConfigError
@@ -35,11 +34,7 @@ from decentra.models.moe.experts import count_experts
 from decentra.protocol.auth.invite import is_invite
 from decentra.runs.creating.initial_adapter import InitialAdapter
 from decentra.runs.loading import get_adapter_base, load_for_inference
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 Report = dict[str, Any]  # an operation's result, which the CLI prints with --json
 

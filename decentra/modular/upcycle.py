@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+lazy from transformers import CONFIG_MAPPING
+lazy from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from decentra.errors import ConfigError
 from decentra.ids import MAX_EXPERTS
@@ -231,9 +233,6 @@ def _normalizes_weights(mixture: PreTrainedConfig) -> bool:
 
 
 def _make_mixture_config(dense: PreTrainedConfig, num_experts: int, top_k: int) -> PreTrainedConfig:
-    from transformers import CONFIG_MAPPING
-    from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-
     model_type = MIXTURE_TYPE_BY_DENSE_TYPE[dense.model_type]
     config_class = CONFIG_MAPPING[model_type]
     known_keys = {*config_class.__dataclass_fields__, "head_dim", "tie_word_embeddings"}

@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from itertools import cycle
 from statistics import median_low
 
+lazy import plotext
+
 from decentra.config import Manifest
 from decentra.monitoring.evaluations import loss_unit
 from decentra.monitoring.metrics import Curve, RunCurves
@@ -51,8 +53,6 @@ def _plot(
     markers: Mapping[str, str],
     max_loss: float,
 ) -> str:
-    import plotext
-
     figure = plotext.figure
     figure.clear()
     figure.plot_size(WIDTH, HEIGHT)

@@ -60,7 +60,7 @@ class StatusRequest(_message.Message):
     __slots__ = ("without_figures",)
     WITHOUT_FIGURES_FIELD_NUMBER: _ClassVar[int]
     without_figures: bool
-    def __init__(self, without_figures: bool = ...) -> None: ...
+    def __init__(self, without_figures: _Optional[bool] = ...) -> None: ...
 
 class LogRequest(_message.Message):
     __slots__ = ("after", "limit")

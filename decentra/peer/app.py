@@ -5,15 +5,13 @@ training. This module joins the run, opens the state directory and the network, 
 `Agent` that implements the protocol.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -65,10 +63,9 @@ from decentra.runtime.system import EventSink, Worker, count_cores
 from decentra.storage.audit_log import AuditLog
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.slices import SLICES_DIR
-
-if TYPE_CHECKING:
-    from decentra.gossip.network import GossipNetwork
-    from decentra.gossip.p2p.daemon import Stream
+lazy from decentra.gossip.network import GossipNetwork
+lazy from decentra.gossip.p2p.daemon import Stream
+lazy from decentra.peer.network import directory
 
 # How long to wait for the lock on the state directory. When a multi-process job restarts, the
 # previous sidecar may still hold the lock while it shuts down.
@@ -248,8 +245,6 @@ async def _connections(gossip: GossipNetwork | None) -> dict[PeerId, Route]:
 def _use_directory(
     stack: AsyncExitStack, agent: Agent, gossip: GossipNetwork, invite: Invite
 ) -> None:
-    from decentra.peer.network import directory  # imported lazily: requires hivemind
-
     events = agent.deps.events
     run_optional_task(stack, directory.publish_record(agent, gossip.node, invite), events)
     run_optional_task(stack, directory.read_records(agent, gossip.node, invite), events)

@@ -8,8 +8,6 @@ The key, credentials, manifest and layout are saved in the peer's state director
 peer can start while the host is offline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
@@ -19,7 +17,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest, PeerConfig, manifest_from_bytes
@@ -50,9 +47,8 @@ from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, LAYOUT_FILE, MA
 from decentra.runtime.system import EventSink, backoff
 from decentra.storage.contacts import read_contacts
 from decentra.storage.files import Folder
-
-if TYPE_CHECKING:  # hivemind is not installed on every platform
-    from decentra.gossip.network import GossipNetwork
+lazy from decentra.gossip.network import GossipNetwork
+lazy from decentra.gossip.p2p.node import GossipNode
 
 KNOWN_PEERS_FILE = "known-peers.json"  # in a peer's state directory
 
@@ -293,9 +289,6 @@ async def gossip_network(
         Unreachable: The node cannot start or connect.
         ImportError: hivemind is not installed.
     """
-    from decentra.gossip.network import GossipNetwork
-    from decentra.gossip.p2p.node import GossipNode
-
     folder = Folder(root)
     node = await GossipNode.start(
         root / KEY_FILE,

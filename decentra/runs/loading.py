@@ -6,8 +6,6 @@ Terms:
     Recipe run: A run that uses the built-in training script.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import warnings
@@ -16,12 +14,13 @@ from contextlib import contextmanager
 from dataclasses import replace
 from math import prod
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from rich.console import Console
 from rich.progress import track
 from safetensors import safe_open
+lazy from transformers import PreTrainedModel
 
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS
@@ -60,11 +59,7 @@ from decentra.models.size import find_unsplittable_reason, measure_model_size
 from decentra.runs.size_check import max_adapter_parameters
 from decentra.runtime import activity, devices, job
 from decentra.runtime.units import format_bytes, format_gib
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedModel
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 NOTABLE_GROWTH = 1.1  # Warn if adopting experts could increase memory use by more than this factor.
 DTYPES: dict[Precision, torch.dtype] = {

@@ -9,8 +9,6 @@ Service addresses are the endpoints of the coordinator, the gRPC server on the h
 does not use the network.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -18,7 +16,6 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.deltas.fragments.layout import Layout, unpack_layout
@@ -33,9 +30,7 @@ from decentra.runtime.text import decode_text
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
 from decentra.runtime.units import DAY_S
 from decentra.storage.files import Folder
-
-if TYPE_CHECKING:
-    from decentra.protocol.auth.credentials import Token
+lazy from decentra.protocol.auth.credentials import Token, get_token, sign_token
 
 MANIFEST_FILE = "manifest.json"
 # Files in the host's folder.
@@ -189,8 +184,6 @@ class RunDir:
         Raises:
             ConfigError: No host has run in this folder.
         """
-        from decentra.protocol.auth.credentials import Token
-
         bootstrap, services = self.addresses()
         for saved in self._saved_invites():
             if name and names.skeleton(name) == _normalised_name(saved):
@@ -212,8 +205,6 @@ class RunDir:
             bootstrap: The multiaddresses of bootstrap nodes.
             services: The addresses of the coordinator, as `host:port` or relay addresses.
         """
-        from decentra.protocol.auth.credentials import sign_token
-
         run_id = self.manifest().run_id()
         key = self.run_key()
         signed_token = b"" if token is None else sign_token(key, run_id, token)
@@ -228,8 +219,6 @@ class RunDir:
 
 def _normalised_name(invite: Invite) -> str:
     """Returns the invite's peer name, normalised for comparison, or "" if it has no valid name."""
-    from decentra.protocol.auth.credentials import get_token
-
     try:
         return names.skeleton(get_token(invite).name)
     except Refused:

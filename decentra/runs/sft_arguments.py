@@ -5,6 +5,10 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any
 
+lazy from transformers import SchedulerType
+lazy from transformers.integrations.integration_utils import get_available_reporting_integrations
+lazy from trl import SFTConfig
+
 from decentra.errors import ConfigError
 
 
@@ -15,9 +19,6 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
         ConfigError: An argument is unknown, is not a valid number, or specifies an unknown learning
             rate scheduler or a logger that is not installed.
     """
-    from transformers import SchedulerType
-    from trl import SFTConfig
-
     defaults: dict[str, Any] = {field.name: field.default for field in fields(SFTConfig)}
     for name, value in arguments.items():
         if name not in defaults:
@@ -39,8 +40,6 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
 
 
 def _check_loggers(report_to: Any) -> None:
-    from transformers.integrations.integration_utils import get_available_reporting_integrations
-
     installed: list[str] = get_available_reporting_integrations()
     choices = [*installed, "all", "none"]
     for logger in report_to if isinstance(report_to, list) else [report_to or "none"]:

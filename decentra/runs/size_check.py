@@ -4,9 +4,7 @@ A peer plans its memory from the manifest before it downloads anything. The plan
 the model that the peer later builds has the declared size.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from transformers import PreTrainedConfig
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
@@ -16,9 +14,6 @@ from decentra.models.hf.pretrained import max_checkpoint_bytes
 from decentra.models.moe.experts import count_experts
 from decentra.models.size import measure_model_size
 from decentra.runtime.libraries import annotate_version_errors
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig
 
 TOLERANCE = 0.01  # versions of transformers may differ in a few small tensors
 EXACT_COUNTS = ("dense_parameters", "expert_parameters", "num_layers", "hidden_size", "vocab_size")

@@ -17,6 +17,7 @@ from functools import cache
 
 import torch
 from torch import Tensor
+lazy from accelerate.utils import check_cuda_p2p_ib_support
 
 # Schedulers such as Slurm assign devices through these variables. torch numbers the assigned
 # devices from 0.
@@ -200,8 +201,6 @@ def disable_unsupported_p2p(device: str) -> None:
     """
     if not device.startswith("cuda"):
         return
-    from accelerate.utils import check_cuda_p2p_ib_support
-
     if not check_cuda_p2p_ib_support():
         os.environ.setdefault("NCCL_P2P_DISABLE", "1")
         os.environ.setdefault("NCCL_IB_DISABLE", "1")

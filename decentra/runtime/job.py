@@ -5,8 +5,6 @@ variables describe the job. torch is imported lazily, because CLI commands read 
 before they fork their networking process.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
@@ -15,13 +13,15 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import torch
+lazy import torch.distributed as dist
+lazy from torch.distributed import PrefixStore, rendezvous  # type: ignore[attr-defined]
 
 from decentra.errors import ConfigError, DecentraError
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from decentra.runtime.ranks import Ranks
+lazy from decentra.runtime.ranks import RANK_TIMEOUT, Ranks, lost_rank_error
 
 # The private directory of a job started by `decentra join`. The ranks rendezvous through a file in
 # this directory instead of a TCP port.
@@ -137,11 +137,6 @@ def connect(device: str = "auto") -> Ranks:
     Raises:
         TrainingError: Another rank has exited.
     """
-    import torch
-    import torch.distributed as dist
-
-    from decentra.runtime.ranks import RANK_TIMEOUT, Ranks, lost_rank_error
-
     if num_ranks() == 1 or dist.is_initialized():
         return Ranks.connect()
     backend = "gloo"
@@ -165,8 +160,6 @@ def disconnect(timeout_s: float = DISCONNECT_TIMEOUT_S) -> None:
     NCCL may block here until the other ranks also disconnect. After an error, however, those ranks
     are stuck in a training collective until this process exits, so the wait has a timeout.
     """
-    import torch.distributed as dist
-
     if not is_rank() or not dist.is_initialized():
         return
     ending = threading.Thread(target=dist.destroy_process_group, daemon=True)
@@ -181,10 +174,6 @@ def _open_store() -> Any:
     ranks. Rank 0 therefore chooses a new key prefix, and every other rank requests the prefix under
     a unique random key.
     """
-    from torch.distributed import PrefixStore, rendezvous  # type: ignore[attr-defined]
-
-    from decentra.runtime.ranks import RANK_TIMEOUT
-
     folder = os.environ.get(FOLDER_VARIABLE)
     url = "env://" if folder is None else f"file://{folder}/store"
     store, _, _ = next(rendezvous(url, rank(), num_ranks(), timeout=RANK_TIMEOUT))

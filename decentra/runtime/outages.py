@@ -3,8 +3,6 @@
 The Hub client's own retries end after about 20 s, and do not cover an interrupted response body.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading
@@ -13,14 +11,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+
+lazy import httpx2
+lazy from huggingface_hub import HfFileSystem, constants, get_session
+lazy from huggingface_hub.errors import HfHubHTTPError, OfflineModeIsEnabled
+lazy from huggingface_hub.utils import parse_ratelimit_headers  # type: ignore[attr-defined]
 
 from decentra.errors import DecentraError, iter_causes, without_escapes
 from decentra.runtime import activity
 from decentra.runtime.system import backoff
-
-if TYPE_CHECKING:  # The HTTP libraries are slow to import, and most commands do not need them.
-    import httpx2
 
 FIRST_PAUSE_S = 0.5
 MAX_PAUSE_S = 10.0
@@ -49,9 +48,6 @@ class Outage:
 
 def find_outage(error: BaseException) -> Outage | None:
     """Returns the temporary failure that caused `error`, or None if retrying cannot help."""
-    import httpx2
-    from huggingface_hub.errors import HfHubHTTPError, OfflineModeIsEnabled
-
     causes = list(iter_causes(error))
     is_offline = any(isinstance(cause, OfflineModeIsEnabled) for cause in causes)
     if is_offline or isinstance(error, DecentraError):
@@ -81,8 +77,6 @@ def find_outage(error: BaseException) -> Outage | None:
 
 
 def _classify_response(response: httpx2.Response) -> Outage | None:
-    from huggingface_hub.utils import parse_ratelimit_headers  # type: ignore[attr-defined]
-
     status = response.status_code
     is_limited = status == HTTPStatus.TOO_MANY_REQUESTS
     if not (is_limited or status == HTTPStatus.REQUEST_TIMEOUT or response.is_server_error):
@@ -106,8 +100,6 @@ def raise_hidden_outages() -> Iterator[None]:
     returns too few files or the wrong splits, or reports that the dataset has no data. Use this as
     a decorator of the function that is passed to `Retrier.call`.
     """
-    from huggingface_hub import HfFileSystem, constants, get_session
-
     failures: dict[httpx2.Request, httpx2.Response | None] = {}
 
     def record_request(request: httpx2.Request) -> None:

@@ -5,20 +5,15 @@ Each arm's model answers the same prompts. The prompts come from the test rows (
 a reference answer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING
+
+lazy from transformers import PreTrainedTokenizerBase
 
 from decentra.inference.evaluation.answers import answer_rows, compute_chrf, expected_answer
 from decentra.inference.evaluation.rows import EvalRow, EvalRows
 from decentra.models.hf.tokenizer import decode
 from decentra.simulation.report import ALL_PEERS, ArmResult
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 
 class Questions:

@@ -12,17 +12,16 @@ Limitations:
   global model instead.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from numbers import Real
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+lazy from transformers import Trainer
 
 from decentra.errors import ConfigError
 from decentra.swarm.counting import get_length
@@ -30,11 +29,7 @@ from decentra.swarm.order import sampler_owner
 from decentra.swarm.resuming import resume_rows, resume_schedule, steps_per_epoch
 from decentra.swarm.swarm import DEFAULT_STOP_REASON
 from decentra.swarm.trainer_swarm import TrainerSwarm
-
-if TYPE_CHECKING:
-    from transformers import Trainer
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 # Log entries that are not forwarded, because the run tracks these quantities itself. The learning
 # rate is read from the optimizer after every step.

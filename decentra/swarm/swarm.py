@@ -5,19 +5,18 @@ A background process, the sidecar, handles the networking. `Swarm` counts the lo
 the local weights to the sidecar, and applies the aggregated updates to the model.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, SupportsFloat
+from typing import Any, SupportsFloat
 
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+lazy from transformers import PreTrainedTokenizerBase
 
 from decentra.config import Settings, merge_settings
 from decentra.config.manifest import Mode
@@ -42,9 +41,8 @@ from decentra.swarm.model import TrainerModel
 from decentra.swarm.optimizers import call_after_steps, unwrap_optimizer
 from decentra.swarm.session import SidecarSession
 from decentra.swarm.step_plan import StepPlan
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
+lazy from decentra.models.hf.saved_tensors import collect_model_files
+lazy from decentra.runs.creating.custom import create_custom_run
 
 INITIAL_LOSS_SCALE = 2.0**16  # the default of `GradScaler`
 DEFAULT_STOP_REASON = "a stop was requested"
@@ -248,9 +246,6 @@ class Swarm:
         Raises:
             ConfigError: The model cannot be shared, or a setting is invalid.
         """
-        from decentra.models.hf.saved_tensors import collect_model_files
-        from decentra.runs.creating.custom import create_custom_run
-
         if any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded: create the run before you call fully_shard")
         if not isinstance(settings or {}, Mapping):

@@ -9,17 +9,16 @@ The samples are cached in a file, because generating them is slow for a large mo
 Shapes: T tokens in a sample, N generated tokens, V vocabulary size, K top tokens of that model.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+lazy from accelerate import Accelerator
 
 from decentra.config.prompt_format import PromptFormat
 from decentra.data.questions import GENERAL_QUESTIONS
@@ -33,11 +32,7 @@ from decentra.storage.files import Folder
 from decentra.storage.tensor_file import encode_tensors, open_tensors
 from decentra.train.rows.encoding import RowEncoder
 from decentra.train.rows.prompts import render_prompt, run_within_limits
-
-if TYPE_CHECKING:
-    from accelerate import Accelerator
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 PERIOD_STEPS = 3
 NUM_SAMPLED_TOKENS = 40

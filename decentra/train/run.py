@@ -8,8 +8,6 @@ Terms:
 - Device plan: the device, precision and micro-batch size chosen to fit this machine's memory.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess
@@ -21,7 +19,10 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from datasets import Dataset
+lazy from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from decentra.config import ColumnMap, Manifest, RunKind
 from decentra.config.formats import describe_missing_feature
@@ -73,12 +74,7 @@ from decentra.train.rows.preparation import (
     prepare_rows,
     with_validation_rows,
 )
-
-if TYPE_CHECKING:
-    from datasets import Dataset
-    from transformers import PreTrainedModel, PreTrainedTokenizerBase
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 _BATCH_SIZE = "per_device_train_batch_size"
 _ACCUMULATION = "gradient_accumulation_steps"

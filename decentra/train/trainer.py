@@ -8,20 +8,19 @@ stops when the run ends.
 A row is one training example.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from transformers import PreTrainedTokenizerBase
 from trl import SFTConfig, SFTTrainer
+lazy from datasets import Dataset
 
 from decentra.config.prompt_format import PromptFormat
 from decentra.devices.plan import DevicePlan
@@ -46,9 +45,6 @@ from decentra.train.rows.order import shuffled_rows
 from decentra.train.run import Run
 from decentra.train.schedule import ProgressScheduler, Schedule
 from decentra.train.step_size import StepSize
-
-if TYPE_CHECKING:
-    from datasets import Dataset
 
 ENDLESS_STEPS = 1_000_000_000  # effectively unlimited; the trainer stops when the run ends
 

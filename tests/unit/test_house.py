@@ -149,11 +149,11 @@ def test_a_python_without_venv_is_told_what_to_install(checkout: Path) -> None:
     python = checkout / "bare-python"
     python.write_text(
         "#!/bin/sh\n"
-        'case "$2" in *ensurepip*) exit 1;; *version_info\\[1\\]*) echo python3.14-venv;; esac\n'
+        'case "$2" in *ensurepip*) exit 1;; *version_info\\[1\\]*) echo python3.15-venv;; esac\n'
     )
     python.chmod(0o755)
     command = ["make", "demo", f"PYTHON={python}"]
     result = subprocess.run(command, cwd=checkout, capture_output=True, text=True, timeout=30)
     assert result.returncode != 0
-    assert "sudo apt install python3.14-venv" in result.stderr
+    assert "sudo apt install python3.15-venv" in result.stderr
     assert not (checkout / ".venv").exists()

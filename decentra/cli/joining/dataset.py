@@ -5,16 +5,13 @@ datasets by starting a new stage, which is a phase of the run with its own budge
 dataset. Datasets on the Hugging Face Hub need no consent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from decentra.errors import ConfigError
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from decentra.config import Manifest, PeerConfig
+lazy from decentra.config import Manifest, PeerConfig
+lazy from decentra.config.stages import list_datasets
+lazy from decentra.data.public import describe_url_risk, is_earlier_url, locate_current
 
 SWITCH_NOTICE = (
     "the organiser may switch to another dataset on the Hugging Face Hub; this peer then prints "
@@ -38,9 +35,6 @@ def confirm_dataset(
     Raises:
         ConfigError: The data options conflict with the run, or the user has not allowed the URL.
     """
-    from decentra.config.stages import list_datasets
-    from decentra.data.public import describe_url_risk, is_earlier_url, locate_current
-
     datasets = list_datasets(manifest, plans)
     if not datasets:
         if config.dataset is not None:

@@ -45,6 +45,8 @@ from decentra.cli.joining.trainer_process import (
 )
 from decentra.cli.output import print_json
 from decentra.runtime import activity, job
+lazy from decentra.cli.models.pull import result_lines
+lazy from decentra.runtime.event_loop import die_with_parent
 
 ExpertsOpt = Annotated[
     str | None, typer.Option(help="experts to train, such as 0,3; default: assigned by the host")
@@ -267,8 +269,6 @@ def _exit_with_launcher() -> None:
 
     Each rank runs in its own process session, so it would otherwise outlive a killed launcher.
     """
-    from decentra.runtime.event_loop import die_with_parent
-
     die_with_parent()
 
 
@@ -332,8 +332,6 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
 
 
 def _print_summary(summary: Mapping[str, Any], *, is_over: bool) -> None:
-    from decentra.cli.models.pull import result_lines
-
     if not is_over:  # no model was saved
         summary = {**summary, "unfinished": ""}
     for line in result_lines(summary):

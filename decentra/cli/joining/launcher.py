@@ -21,9 +21,17 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
+lazy import psutil
+lazy from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
+lazy from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+lazy from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+
 from decentra.cli.environment import HIDDEN_ARGUMENTS_VARIABLE
 from decentra.errors import ExitCode, OutOfMemory, TrainingError
 from decentra.runtime import activity, interrupts, job
+lazy from decentra.devices.plan import PlanRequest, choose_accelerators
+lazy from decentra.devices.survey import read_machine
+lazy from decentra.runtime import devices
 
 INVITE_PLACEHOLDER = "INVITE"
 _COMMAND = ("-P", "-m", "decentra.cli.main")
@@ -68,10 +76,6 @@ def restart_on_one_device(device: str) -> None:
 
     The transformers `Trainer` would otherwise use all GPUs. `device` is the value of `--device`.
     """
-    from decentra.devices.plan import PlanRequest, choose_accelerators
-    from decentra.devices.survey import read_machine
-    from decentra.runtime import devices
-
     accelerators = choose_accelerators(
         read_machine(device), PlanRequest(device=device, num_ranks=1)
     )
@@ -129,8 +133,6 @@ class _SignalForwarder:
             signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, _frame: object) -> None:
-        import psutil
-
         ranks = psutil.Process().children()
         if not ranks:
             raise SystemExit(interrupts.EXIT_CODE)
@@ -145,10 +147,6 @@ def _run_ranks(folder: str, num_ranks: int, options: Sequence[str]) -> dict[int,
 
     A negative code means that the rank was killed by a signal.
     """
-    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
-    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
-    from torch.distributed.launcher.api import LaunchConfig, elastic_launch
-
     os.environ[job.FOLDER_VARIABLE] = folder
     config = LaunchConfig(
         min_nodes=1,

@@ -8,12 +8,10 @@ tensors are synchronised between peers, frozen tensors are not trained, and pers
 trained but stay on each peer.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -34,12 +32,25 @@ from decentra.cli.joining.join import TrustTokenizerOpt
 from decentra.cli.joining.show_rows import show_rows
 from decentra.cli.output import format_join_command, print_json, print_table
 from decentra.errors import ConfigError, Unreachable
-
-if TYPE_CHECKING:
-    from decentra.config import Manifest
-    from decentra.deltas.fragments.layout import Layout
-    from decentra.protocol.auth.invite import Invite
-    from decentra.protocol.run_state import RunState
+lazy from decentra.cli.requirements import (
+    base_model_name,
+    describe_model,
+    describe_requirements,
+    plan_estimates,
+)
+lazy from decentra.config import Manifest, RunKind
+lazy from decentra.data.files import is_hub_name
+lazy from decentra.deltas.fragments.layout import Layout
+lazy from decentra.deltas.fragments.unshared import describe_names, to_patterns
+lazy from decentra.devices.forecast import forecast_resources
+lazy from decentra.ids import BUFFER_MODULES
+lazy from decentra.protocol.auth.invite import Invite, is_invite
+lazy from decentra.protocol.removal import describe_withdrawal, withdrawal_report
+lazy from decentra.protocol.run_state import RunState
+lazy from decentra.runs.reading.folder_reader import read_run_state
+lazy from decentra.runs.reading.reader import open_reader
+lazy from decentra.runs.run_dir import INVITE_FILE, MANIFEST_FILE, RunDir
+lazy from decentra.runtime.event_loop import run_once
 
 ROLES = ("shared", "frozen", "personal")
 MODEL_FILES = ("*.safetensors", "config.json", "adapter_config.json", "decentra-*.json")
@@ -127,10 +138,6 @@ def show(
 
 def _is_model(source: str) -> bool:
     """Returns whether the argument is a model's folder, a library or a name on the Hub."""
-    from decentra.data.files import is_hub_name
-    from decentra.protocol.auth.invite import is_invite
-    from decentra.runs.run_dir import MANIFEST_FILE
-
     path = os.path.expanduser(source)
     if os.path.isdir(path):
         has_model = any(any(Path(path).glob(pattern)) for pattern in MODEL_FILES)
@@ -144,11 +151,6 @@ def _read_run(source: str) -> tuple[Invite, RunState, float]:
 
     They are fetched from the host, unless `source` is a run directory whose host is not running.
     """
-    from decentra.protocol.auth.invite import Invite
-    from decentra.runs.reading.folder_reader import read_run_state
-    from decentra.runs.run_dir import INVITE_FILE, RunDir
-    from decentra.runtime.event_loop import run_once
-
     root = organiser_folder(source)
     if root is None or (RunDir(root).host / INVITE_FILE).exists():
         invite = parse_invite_argument(source)
@@ -163,9 +165,6 @@ def _read_run(source: str) -> tuple[Invite, RunState, float]:
 
 async def _fetch_stages(invite: Invite) -> tuple[RunState, float]:
     """Returns a state with the run's stages, and the host's clock minus the local clock."""
-    from decentra.protocol.run_state import RunState
-    from decentra.runs.reading.reader import open_reader
-
     async with open_reader(invite, needs_weights=False) as reader:
         manifest, channel = await reader.client.describe()
         state = (await reader.status()).state if manifest.has_stages else RunState(manifest)
@@ -189,10 +188,6 @@ def _describe_stage(state: RunState) -> dict[str, str]:
 
 def _read_tensors(source: str, invite: Invite, manifest: Manifest) -> dict[str, list[str]]:
     """Returns the names of the model's tensors, grouped into shared, frozen and personal."""
-    from decentra.ids import BUFFER_MODULES
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
-
     root = organiser_folder(source)
     if root is None:
         layout = run_once(lambda: _fetch_layout(invite))
@@ -209,8 +204,6 @@ def _read_tensors(source: str, invite: Invite, manifest: Manifest) -> dict[str, 
 
 
 async def _fetch_layout(invite: Invite) -> Layout:
-    from decentra.runs.reading.reader import open_reader
-
     async with open_reader(invite) as reader:
         return await reader.layout()
 
@@ -220,8 +213,6 @@ def _describe_tensors(tensors: Mapping[str, list[str]]) -> dict[str, str]:
 
     Shared buffers are listed in full, because a buffer may contain a peer's data.
     """
-    from decentra.deltas.fragments.unshared import describe_names, to_patterns
-
     all_names = [name for role in ROLES for name in tensors.get(role, ())]
     rows = {}
     for role in filter(tensors.get, ROLES):
@@ -236,15 +227,6 @@ def _describe_tensors(tensors: Mapping[str, list[str]]) -> dict[str, str]:
 
 
 def _to_json(invite: Invite, state: RunState, clock_offset_s: float) -> dict[str, Any]:
-    from decentra.cli.requirements import (
-        base_model_name,
-        describe_model,
-        describe_requirements,
-        plan_estimates,
-    )
-    from decentra.devices.forecast import forecast_resources
-    from decentra.protocol.removal import withdrawal_report
-
     manifest = _current_settings(state)
     size = manifest.model.size
     expert_fraction = manifest.experts_per_peer / manifest.model.num_experts
@@ -286,9 +268,6 @@ def _to_json(invite: Invite, state: RunState, clock_offset_s: float) -> dict[str
 
 
 def _print_description(invite: Invite, state: RunState, tensors: Mapping[str, list[str]]) -> None:
-    from decentra.cli.requirements import describe_model, describe_requirements
-    from decentra.protocol.removal import describe_withdrawal
-
     manifest = _current_settings(state)
     print_table(
         {
@@ -316,8 +295,6 @@ def _print_description(invite: Invite, state: RunState, tensors: Mapping[str, li
 
 
 def _has_custom_loops(manifest: Manifest) -> bool:
-    from decentra.config import RunKind
-
     return manifest.kind is RunKind.CUSTOM
 
 

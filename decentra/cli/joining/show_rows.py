@@ -3,22 +3,21 @@
 The examples (rows) are tokenized locally with the run's tokenizer and chat template.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from decentra.cli.app import organiser_folder
 from decentra.cli.output import print_json
 from decentra.errors import without_escapes
-
-if TYPE_CHECKING:
-    from decentra.config import ColumnMap
-    from decentra.train.rows.encoding import TokenSequence
-    from decentra.train.run import Run
+lazy from decentra.config import ColumnMap
+lazy from decentra.runs.run_dir import RunDir
+lazy from decentra.train.rows.encoding import TokenSequence
+lazy from decentra.train.rows.inspection import decode_parts
+lazy from decentra.train.rows.preparation import prepare_rows
+lazy from decentra.train.run import Run, fetch_run, open_local_run
 
 MAX_SHOWN_TOKENS = 2048
 
@@ -44,9 +43,6 @@ def show_rows(
             from those on the Hub.
         as_json: Whether to print one JSON object instead of text.
     """
-    from decentra.train.rows.inspection import decode_parts
-    from decentra.train.rows.preparation import prepare_rows
-
     with _open_run(invite, trust_tokenizer=trust_tokenizer) as run:
         encoder = run.row_encoder(sft)
         on_example = None if as_json else partial(_print_row, run)
@@ -76,9 +72,6 @@ def show_rows(
 
 
 def _open_run(source: str, *, trust_tokenizer: bool) -> AbstractContextManager[Run]:
-    from decentra.runs.run_dir import RunDir
-    from decentra.train.run import fetch_run, open_local_run
-
     root = organiser_folder(source)
     if root is not None and RunDir(root).initial_checkpoint.is_dir():
         return open_local_run(RunDir(root), with_weights=False)
@@ -86,8 +79,6 @@ def _open_run(source: str, *, trust_tokenizer: bool) -> AbstractContextManager[R
 
 
 def _print_row(run: Run, row: TokenSequence) -> None:
-    from decentra.train.rows.inspection import decode_parts
-
     num_tokens = len(row["input_ids"])
     parts = decode_parts(run.tokenizer(), row, MAX_SHOWN_TOKENS)
     text = "".join(f"[[{part.text}]]" if part.is_trained else part.text for part in parts)

@@ -24,6 +24,8 @@ from decentra.cli.joining.peer_process import (
 )
 from decentra.cli.output import print_json
 from decentra.runtime import activity
+lazy from decentra.ids import short
+lazy from decentra.runs.identity import identify
 
 
 @app.command()
@@ -44,8 +46,6 @@ def store(
     With a trusted invite and an open port, a storage peer also aggregates deltas into updates. If
     the host fails, a new host can continue the run from this peer's state directory.
     """
-    from decentra.runs.identity import identify
-
     configure_logging(verbose, log_json)
     overrides = {
         "name": name,
@@ -65,8 +65,6 @@ def store(
 
 
 def _print_storage_result(result: dict[str, Any]) -> None:
-    from decentra.ids import short
-
     sent_mb = result["sent_bytes"] / 1e6
     received_mb = result["received_bytes"] / 1e6
     activity.print_line(

@@ -31,12 +31,29 @@ from decentra.cli.joining.privacy import JOIN_NOTICE
 from decentra.data.files import check_locations
 from decentra.errors import ConfigError, DecentraError, OutOfMemory
 from decentra.runtime import activity, job
+lazy from decentra.cli.models.pull import describe_model
+lazy from decentra.config import Manifest, PeerConfig, RunKind
+lazy from decentra.devices.plan import PlanRequest, fitting_share
+lazy from decentra.devices.survey import choose_ranks, read_machine
+lazy from decentra.ipc.sidecar import (
+    ABORT_TIMEOUT_S,
+    DEFAULT_NAME,
+    SidecarProcess,
+    can_fork,
+    fork_sidecar,
+    spawn_recipe_sidecar,
+)
+lazy from decentra.peer.final_model import save_final_model
+lazy from decentra.protocol.auth.invite import Invite
+lazy from decentra.protocol.placement import check_experts
+lazy from decentra.runs.cache import cached_manifest
+lazy from decentra.runs.peer_state import expected_share_size, owned_share_size
+lazy from decentra.runtime import interrupts
+lazy from decentra.runtime.event_loop import run_once
+lazy from decentra.runtime.system import shell_command
+lazy from decentra.train.runner import run_recipe
 
 if TYPE_CHECKING:
-    from decentra.config import Manifest, PeerConfig
-    from decentra.devices.plan import PlanRequest
-    from decentra.ipc.sidecar import SidecarProcess
-    from decentra.protocol.auth.invite import Invite
     from decentra.train.runner import TrainingOutcome
 
 
@@ -134,8 +151,6 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
 
 def train_as_other_rank(invite: str, options: PeerOptions) -> None:
     """Trains as a rank other than 0. Arguments and errors are as for `train_as_first_rank`."""
-    from decentra.train.runner import run_recipe
-
     _, options = identify_peer(invite, options)
     job.connect(options.config.device)  # rank 0 connects after it has fetched the run's files
     try:
@@ -150,8 +165,6 @@ def train_as_other_rank(invite: str, options: PeerOptions) -> None:
 
 
 def _start_sidecar(invite: str, parsed_invite: Invite, options: PeerOptions) -> SidecarProcess:
-    from decentra.ipc.sidecar import DEFAULT_NAME, can_fork, fork_sidecar, spawn_recipe_sidecar
-
     config = options.config
     if not can_fork():
         return spawn_recipe_sidecar(invite, parsed_invite.encode(), config, options.for_sidecar())
@@ -164,9 +177,6 @@ def _start_sidecar(invite: str, parsed_invite: Invite, options: PeerOptions) -> 
 
 def _check_options(manifest: Manifest, config: PeerConfig) -> None:
     """Raises ConfigError for options that this run cannot use."""
-    from decentra.config import RunKind
-    from decentra.protocol.placement import check_experts
-
     if manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
             f"run '{manifest.name}' requires a custom training loop: "
@@ -211,11 +221,6 @@ def _restart_on_chosen_devices(
     Neither can change in a running process. The transformers `Trainer` uses all devices that were
     visible at startup, and the sidecar has already been started with the old `--num-experts`.
     """
-    from decentra.devices.plan import PlanRequest
-    from decentra.devices.survey import choose_ranks
-    from decentra.ipc.sidecar import ABORT_TIMEOUT_S
-    from decentra.runs.peer_state import expected_share_size
-
     requested_length = config.sft.get("max_length")  # validated later by the training script
     request = PlanRequest(
         device=config.device,
@@ -250,10 +255,6 @@ def _smaller_share_options(
     manifest: Manifest, config: PeerConfig, request: PlanRequest
 ) -> list[str]:
     """Returns a `--num-experts` option if the default expert subset does not fit in memory."""
-    from decentra.devices.plan import fitting_share
-    from decentra.devices.survey import read_machine
-    from decentra.runs.peer_state import owned_share_size
-
     has_chosen = config.experts is not None or config.num_experts is not None
     if has_chosen or not manifest.has_experts or owned_share_size(manifest, config):
         return []
@@ -296,13 +297,6 @@ def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions
 @activity.announce("saving the model")
 def _save_model(invite: Invite, root: Path, options: PeerOptions) -> dict[str, Any] | None:
     """Saves the final model and returns its summary. On failure, prints why and returns None."""
-    from decentra.cli.models.pull import describe_model
-    from decentra.peer.final_model import save_final_model
-    from decentra.runs.cache import cached_manifest
-    from decentra.runtime import interrupts
-    from decentra.runtime.event_loop import run_once
-    from decentra.runtime.system import shell_command
-
     interrupts.listen()
     configure_plain_logging(options.verbose, options.log_json)
     manifest = cached_manifest(invite.run_id)

@@ -1,14 +1,15 @@
 """The `decentra eval` command, which compares models with their base model on held-out data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+lazy from rich import box
+lazy from rich.console import Console
+lazy from rich.table import Table
 
 from decentra.cli.app import (
     AnswersOpt,
@@ -25,10 +26,10 @@ from decentra.data.files import check_locations
 from decentra.errors import ConfigError, without_escapes
 from decentra.runtime import activity
 from decentra.runtime.units import pluralise
-
-if TYPE_CHECKING:
-    from decentra.inference.evaluation.compare import Comparison, Example
-    from decentra.inference.evaluation.scores import Estimate, Scores
+lazy from decentra.inference.evaluation.compare import Comparison, Example
+lazy from decentra.inference.evaluation.scores import Estimate, Scores
+lazy from decentra.protocol.auth.invite import is_invite
+lazy from decentra.runs.model_names import check_model_source
 
 MAX_CELL_CHARS = 200
 POOLED = "all data"
@@ -89,8 +90,6 @@ def evaluate(
 
     Example: decentra eval v2 v1 --data old-test.jsonl --data new-test.jsonl
     """
-    from decentra.runs.model_names import check_model_source
-
     if base is not None and no_base:
         raise ConfigError("--base and --no-base are mutually exclusive")
     models = list(dict.fromkeys(models))
@@ -144,8 +143,6 @@ def evaluate(
 
 def _label_models(sources: Sequence[str], folders: Sequence[Path], base: Path | None) -> _Labels:
     """Names the models as on the command line, except that invites are secret."""
-    from decentra.protocol.auth.invite import is_invite
-
     names = [
         f"invite {number}" if is_invite(source) else source
         for number, source in enumerate(sources, start=1)
@@ -230,10 +227,6 @@ def _titles(labels: _Labels) -> Sequence[str]:
 
 
 def _print_examples(examples: Sequence[Example], labels: _Labels) -> None:
-    from rich import box
-    from rich.console import Console
-    from rich.table import Table
-
     if not examples:
         return
     table = Table(box=box.HORIZONTALS, show_lines=True, pad_edge=False)

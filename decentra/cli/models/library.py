@@ -17,6 +17,7 @@ from decentra.data.files import check_locations
 from decentra.errors import ConfigError, without_escapes
 from decentra.runtime import activity
 from decentra.runtime.units import format_table
+lazy from decentra.inference.routing.library import BASE_NAME
 
 MAX_NAMED_RECEIVERS = 3  # maximum number of adapters in the "misrouted to" column
 MAX_MISROUTED_FRACTION = 0.25  # warn if more of an adapter's prompts are routed to other adapters
@@ -174,8 +175,6 @@ def embed(
 
 
 def _print_library(report: Mapping[str, Any], *, as_json: bool) -> None:
-    from decentra.inference.routing.library import BASE_NAME
-
     if as_json:
         print_json(report)
         return

@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+lazy from rich.console import Console
 
 from decentra.cli.app import JsonOpt, ModelArg, loading_libraries, model_app
 from decentra.cli.output import print_json, print_table
 from decentra.runtime import activity
+lazy from decentra.cli.models.expert_colours import colour_by_expert
 
 TargetArg = Annotated[Path, typer.Argument(help="output folder", metavar="OUT")]
 SeedOpt = Annotated[int, typer.Option(min=0, help="random seed")]
@@ -78,10 +80,6 @@ def route(
 
     Example: decentra model route my-model "def area(r): return 3.14"
     """
-    from rich.console import Console
-
-    from decentra.cli.models.expert_colours import colour_by_expert
-
     with loading_libraries():
         from decentra.inference.expert_routing import route_text
         from decentra.inference.model_source import open_model

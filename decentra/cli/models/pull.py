@@ -3,13 +3,11 @@
 This module also defines the internal `fetch-model` command, which downloads a run's base model.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -25,9 +23,13 @@ from decentra.cli.app import (
 from decentra.cli.output import print_json
 from decentra.errors import ConfigError
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from decentra.protocol.auth.invite import Invite
+lazy from decentra.inference.serving import serving_commands, write_modelfile
+lazy from decentra.protocol.auth.invite import Invite
+lazy from decentra.runs.coverage import describe_coverage, with_folder
+lazy from decentra.runs.reading import fetch
+lazy from decentra.runs.result import describe_result
+lazy from decentra.runtime.event_loop import die_with_parent, run_once
+lazy from decentra.runtime.units import format_count
 
 MAX_ROUND_DIGITS = 15
 
@@ -106,8 +108,6 @@ def pull(
         )
     )
     if result["is_servable"]:
-        from decentra.inference.serving import serving_commands
-
         result["serving"] = serving_commands(target)
     if as_json:
         print_json(result)
@@ -134,8 +134,6 @@ def pull(
 
 
 def _write_modelfile(folder: Path, is_from_scratch: bool) -> None:
-    from decentra.inference.serving import write_modelfile  # has slow imports
-
     write_modelfile(folder, is_from_scratch=is_from_scratch)
 
 
@@ -149,9 +147,6 @@ def fetch_model(
     `decentra.train.fetch_run` runs this in a subprocess, to keep network code out of the trainer.
     """
     configure_plain_logging()
-    from decentra.runs.reading import fetch
-    from decentra.runtime.event_loop import die_with_parent, run_once
-
     die_with_parent()
     invite = parse_invite_argument(invite_source)
     # Weights are requested after the config and tokenizer. The host was reachable then, so an
@@ -180,8 +175,6 @@ def _parse_source(text: str) -> Invite | Path:
 
 def describe_model(result: Mapping[str, Any]) -> str:
     """Returns a line with the saved model's folder, parameter count and number of rounds."""
-    from decentra.runtime.units import format_count
-
     target = result["dir"]
     num_rounds = result["num_rounds"]
     rounds = "1 round" if num_rounds == 1 else f"{num_rounds} rounds"
@@ -200,9 +193,6 @@ def result_lines(summary: Mapping[str, Any], run_dir: Path | None = None) -> lis
     For a synchronous run, these show the validation results or the fraction of each peer's
     training that was merged (its coverage), followed by any warnings.
     """
-    from decentra.runs.coverage import describe_coverage, with_folder
-    from decentra.runs.result import describe_result
-
     lines = [summary["unfinished"]]
     if summary["num_rounds"] and summary["result"] is not None:
         lines += [describe_result(summary["result"]), *summary["coverage_warnings"]]

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+lazy import platformdirs
 
 from decentra.cli.app import LogJsonOpt, VerboseOpt, app, configure_logging
 from decentra.cli.organising.host import BOOTSTRAP_PORT
@@ -12,6 +13,12 @@ from decentra.cli.output import print_note
 from decentra.errors import PortTaken
 from decentra.runtime import streams
 from decentra.runtime.transport.relay_limits import UNLIMITED, RelayLimits
+lazy from decentra.gossip.p2p.address import parse_multiaddr
+lazy from decentra.host.bootstrap import run_bootstrap_node
+lazy from decentra.host.interfaces import local_address, wildcard_address
+lazy from decentra.runtime.event_loop import run_main
+lazy from decentra.runtime.logs import LogEvents
+lazy from decentra.runtime.transport.hostnames import listen_multiaddresses
 
 _DEFAULTS = RelayLimits()
 MAX_LIMIT = 100_000  # in minutes or gigabytes; avoids integer overflow in the libp2p daemon
@@ -65,14 +72,6 @@ def bootstrap(
     """
     streams.tolerate_stdout_failures()
     configure_logging(verbose, log_json)
-    import platformdirs
-
-    from decentra.host.bootstrap import run_bootstrap_node
-    from decentra.host.interfaces import local_address, wildcard_address
-    from decentra.runtime.event_loop import run_main
-    from decentra.runtime.logs import LogEvents
-    from decentra.runtime.transport.hostnames import listen_multiaddresses
-
     root = state_dir or platformdirs.user_state_path("decentra") / "bootstrap"
     addresses = listen or listen_multiaddresses(wildcard_address(local_address()), BOOTSTRAP_PORT)
     limits = RelayLimits(
@@ -103,8 +102,6 @@ def bootstrap(
 
 
 def _print_addresses(texts: Sequence[str]) -> None:
-    from decentra.gossip.p2p.address import parse_multiaddr
-
     addresses = [parse_multiaddr(text) for text in texts]
     best = min(addresses, key=lambda address: (not address.is_public, ":" in address.host))
     lines = [*texts, "", "Host a run through this node:", f"  decentra host my-run --via {best}"]

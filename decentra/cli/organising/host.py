@@ -4,11 +4,9 @@ The host is implemented in `decentra.host`. This module parses its options and p
 In the options, "the service" is the coordinator, a gRPC server that all peers contact.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 from urllib.parse import urlsplit
 
 import typer
@@ -20,10 +18,20 @@ from decentra.cli.output import format_join_command, print_json, print_note
 from decentra.runtime import activity, streams
 from decentra.runtime.system import shell_command
 from decentra.runtime.transport.hostnames import LOOPBACK, MAX_PORT
-
-if TYPE_CHECKING:
-    from decentra.config import Manifest
-    from decentra.host.app import HostAddresses
+lazy from decentra.cli.requirements import describe_host_uplink
+lazy from decentra.config import Manifest, RunKind
+lazy from decentra.devices.forecast import forecast_resources
+lazy from decentra.gossip.p2p.address import parse_node_address
+lazy from decentra.host.app import HostAddresses, HostOptions, run_host
+lazy from decentra.host.endpoint import choose_address
+lazy from decentra.host.interfaces import is_local_address, wildcard_address
+lazy from decentra.host.invites import Invitees, parse_names
+lazy from decentra.host.screen import HostScreen
+lazy from decentra.monitoring.tracking.supervisor import parse_trackers
+lazy from decentra.runs.run_dir import RunDir
+lazy from decentra.runtime.event_loop import run_main
+lazy from decentra.runtime.logs import LogEvents
+lazy from decentra.runtime.transport.hostnames import join_address, normalise_host
 
 BOOTSTRAP_PORT = 7410
 SERVICE_PORT = 7411
@@ -126,19 +134,6 @@ def host(
     One process runs the coordinator (the averaging service), a bootstrap node for peer discovery,
     a storage peer that keeps the weights, and a status web page.
     """
-    from decentra.config import RunKind
-    from decentra.gossip.p2p.address import parse_node_address
-    from decentra.host.app import HostOptions, run_host
-    from decentra.host.endpoint import choose_address
-    from decentra.host.interfaces import wildcard_address
-    from decentra.host.invites import Invitees, parse_names
-    from decentra.host.screen import HostScreen
-    from decentra.monitoring.tracking.supervisor import parse_trackers
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_main
-    from decentra.runtime.logs import LogEvents
-    from decentra.runtime.transport.hostnames import normalise_host
-
     streams.tolerate_stdout_failures()
     screen = HostScreen(shell_command("decentra", "pull", run_dir, "my-model"), run_dir)
     if verbose or log_json:
@@ -189,8 +184,6 @@ def host(
 
 
 def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
-    from decentra.devices.forecast import forecast_resources
-
     endpoint = addresses.endpoint
     invites = {name: invite.encode() for name, invite in addresses.invites.items()}
     print_json(
@@ -213,8 +206,6 @@ def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
 
 
 def _print_network(addresses: HostAddresses, manifest: Manifest, page_listen_host: str) -> None:
-    from decentra.cli.requirements import describe_host_uplink
-
     endpoint = addresses.endpoint
     lines = [
         f"bootstrap {', '.join(addresses.bootstrap)}",
@@ -233,9 +224,6 @@ def _explain_page_port(page_url: str, listen_host: str) -> list[str]:
 
     A URL that points to a router or a tunnel works only if the page's port is forwarded.
     """
-    from decentra.host.interfaces import is_local_address
-    from decentra.runtime.transport.hostnames import join_address
-
     url = urlsplit(page_url)
     if url.port is None or is_local_address(str(url.hostname)):
         return []

@@ -4,10 +4,8 @@ The command writes a run directory with the editable settings (run.toml), the or
 signing key (run.key), the run's immutable configuration (manifest.json) and the initial weights.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -25,11 +23,25 @@ from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
-
-if TYPE_CHECKING:
-    from decentra.config import DatasetSpec, Manifest
-    from decentra.runs.creating.recipe import Lora
-
+lazy from decentra.cli.requirements import (
+    describe_budget,
+    describe_costs,
+    describe_fit,
+    describe_model,
+    describe_plan,
+    plan_estimates,
+)
+lazy from decentra.config import DatasetSpec, Manifest, merge_settings, parse_settings
+lazy from decentra.config.manifest import MODE_DESCRIPTIONS
+lazy from decentra.devices.feasibility import find_problems
+lazy from decentra.devices.footprint import is_large
+lazy from decentra.devices.forecast import forecast_resources, lr_warning, uplink_warning
+lazy from decentra.protocol.removal import describe_withdrawal, withdrawal_report
+lazy from decentra.runs.creating.dataset_listing import list_dataset
+lazy from decentra.runs.creating.dense_updates import describe_updates, needed_host_mbit
+lazy from decentra.runs.creating.recipe import Lora
+lazy from decentra.runs.model_names import check_base_model
+lazy from decentra.runs.run_dir import RunDir, new_run
 
 OPTION_GROUPS = {
     "Common options": "--model --peers --mode --epochs --rounds --upload",
@@ -242,8 +254,6 @@ def init(
     as_json: JsonOpt = False,
 ) -> None:
     """Create a run: run.toml, run.key (back it up), manifest.json and the initial weights."""
-    from decentra.config import merge_settings, parse_settings
-
     _check_paths(run_dir, model, tokenizer, files=[config, source])
     template = read_chat_template(chat_template)
     overrides = parse_settings(settings or ())
@@ -287,9 +297,6 @@ def init(
 
 
 def _check_paths(run_dir: Path, *models: str | None, files: list[Path | None]) -> None:
-    from decentra.runs.model_names import check_base_model
-    from decentra.runs.run_dir import new_run
-
     new_run(run_dir)
     for model in filter(None, models):
         check_base_model(model)
@@ -321,15 +328,11 @@ def parse_dataset(
                 "--columns requires --dataset; for your own data, pass --columns to 'join'"
             )
         return None
-    from decentra.runs.creating.dataset_listing import list_dataset
-
     return list_dataset(names, config, split, parse_columns(columns), needs_text=needs_text)
 
 
 def parse_lora(rank: int | None, targets: str | None) -> Lora | None:
     """Parses `--lora-rank` and `--lora-targets`."""
-    from decentra.runs.creating.recipe import Lora
-
     if rank is None and targets is None:
         return None
     names = [] if targets is None else targets.split(",")
@@ -347,12 +350,6 @@ def read_chat_template(path: Path | None) -> str | None:
 
 
 def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
-    from decentra.cli.requirements import plan_estimates
-    from decentra.devices.feasibility import find_problems
-    from decentra.devices.forecast import forecast_resources, uplink_warning
-    from decentra.protocol.removal import withdrawal_report
-    from decentra.runs.creating.dense_updates import needed_host_mbit
-
     size = manifest.model.size
     return {
         "ok": True,
@@ -376,20 +373,6 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
 
 
 def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
-    from decentra.cli.requirements import (
-        describe_budget,
-        describe_costs,
-        describe_fit,
-        describe_model,
-        describe_plan,
-    )
-    from decentra.config.manifest import MODE_DESCRIPTIONS
-    from decentra.devices.footprint import is_large
-    from decentra.devices.forecast import lr_warning, uplink_warning
-    from decentra.protocol.removal import describe_withdrawal
-    from decentra.runs.creating.dense_updates import describe_updates
-    from decentra.runs.run_dir import RunDir
-
     print(f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}")
     print(describe_model(manifest, model))
     if manifest.dataset is not None:

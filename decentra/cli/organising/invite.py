@@ -5,12 +5,10 @@ organiser's private key (run.key) and specifies the holder's permissions. A trai
 model, a storage peer keeps a copy of the weights, and an observer has read-only access.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -19,10 +17,15 @@ from decentra.cli.output import print_answer, print_json, print_note
 from decentra.errors import ConfigError
 from decentra.runtime.system import shell_command
 from decentra.runtime.units import pluralise
-
-if TYPE_CHECKING:
-    from decentra.protocol.auth.credentials import Token
-    from decentra.protocol.auth.invite import Invite
+lazy from decentra.host.admin_client import AdminClient
+lazy from decentra.host.invitees import register_invitees
+lazy from decentra.host.invites import TRUSTED_IGNORED_WARNING, Invitees, parse_names
+lazy from decentra.protocol.auth.credentials import Token
+lazy from decentra.protocol.auth.invite import Invite
+lazy from decentra.protocol.messages import Role
+lazy from decentra.runs.run_dir import RunDir, expiry_after
+lazy from decentra.runtime.event_loop import run_once
+lazy from decentra.runtime.transport.reachability import describe_limit
 
 ROLES = ("trainer", "storage", "observer")
 MAX_NUMBER = 1 << 20
@@ -96,10 +99,6 @@ def invite(
     as_json: JsonOpt = False,
 ) -> None:
     """Create invites, by default one per peer. This needs run.key, but no running host."""
-    from decentra.host.invites import TRUSTED_IGNORED_WARNING, Invitees, parse_names
-    from decentra.protocol.messages import Role
-    from decentra.runs.run_dir import RunDir, expiry_after
-
     if role is not None and role not in ROLES:
         raise ConfigError(f"--role expects trainer, storage or observer, got {role!r}")
     if sum(choice is not None for choice in (names, replaced, close)) > 1:
@@ -136,19 +135,11 @@ def invite(
 def _register_invitees(
     run_dir: Path, tokens: Sequence[Token], services: Sequence[str] | None
 ) -> None:
-    from decentra.host.invitees import register_invitees
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
-
     for answer in run_once(lambda: register_invitees(RunDir(run_dir), tokens, services)):
         print_note(answer)
 
 
 def _close(run_dir: Path, invite_id: str, services: Sequence[str] | None) -> str:
-    from decentra.host.admin_client import AdminClient
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
-
     organiser = AdminClient(RunDir(run_dir), services)
     return run_once(lambda: organiser.close_invite(invite_id.removeprefix("invite:")))
 
@@ -156,8 +147,6 @@ def _close(run_dir: Path, invite_id: str, services: Sequence[str] | None) -> str
 def _signer(
     run_dir: Path, bootstrap: Sequence[str], services: Sequence[str]
 ) -> Callable[[Token | None], Invite]:
-    from decentra.runs.run_dir import RunDir
-
     run = RunDir(run_dir)
     if not bootstrap or not services:
         host_bootstrap, host_services = run.addresses()
@@ -172,8 +161,6 @@ def _signer(
 
 
 def _describe_reachability(invite: Invite) -> str:
-    from decentra.runtime.transport.reachability import describe_limit
-
     limit = describe_limit(invite.services)
     return f"This invite {limit}; 'decentra host' explains how to change that." if limit else ""
 

@@ -10,6 +10,9 @@ import typer
 
 from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_answer
+lazy from decentra.host.admin_client import AdminClient
+lazy from decentra.runs.run_dir import RunDir
+lazy from decentra.runtime.event_loop import run_once
 
 
 @app.command()
@@ -29,10 +32,6 @@ def excuse(
 
     The model is not trained on their data for the skipped rounds. 'decentra status' reports this.
     """
-    from decentra.host.admin_client import AdminClient
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
-
     organiser = AdminClient(RunDir(run_dir), service)
     print_answer(run_once(lambda: organiser.excuse(names or ())), as_json=as_json)
 
@@ -50,9 +49,5 @@ def allow(
     command for a peer with a much faster machine, far more data or different topics. An exempt
     peer can damage the model.
     """
-    from decentra.host.admin_client import AdminClient
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
-
     organiser = AdminClient(RunDir(run_dir), service)
     print_answer(run_once(lambda: organiser.allow(name)), as_json=as_json)

@@ -2,6 +2,9 @@
 
 from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_answer
+lazy from decentra.host.admin_client import open_admin_client
+lazy from decentra.runs.run_dir import RunDir
+lazy from decentra.runtime.event_loop import run_once
 
 
 @app.command()
@@ -17,9 +20,6 @@ def resume(run_dir: RunDirArg, service: ServiceOpt = None, as_json: JsonOpt = Fa
     A checkpoint from the end of the run is kept. The host does not need to be running for this
     command. Peers rejoin with the same invite.
     """
-    from decentra.host.admin_client import open_admin_client
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
 
     async def resume_run() -> str:
         async with open_admin_client(RunDir(run_dir), service) as organiser:

@@ -1,9 +1,7 @@
 """`decentra revoke`: removes a peer from a run, or invalidates an invite."""
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,9 +9,11 @@ from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_answer
 from decentra.errors import InviteError
 from decentra.protocol.auth.invite import is_invite
-
-if TYPE_CHECKING:
-    from decentra.protocol.names import Subject
+lazy from decentra.host.admin_client import AdminClient
+lazy from decentra.protocol.auth.credentials import get_token
+lazy from decentra.protocol.names import Subject, SubjectKind
+lazy from decentra.runs.run_dir import RunDir, read_invites
+lazy from decentra.runtime.event_loop import run_once
 
 
 @app.command()
@@ -30,10 +30,6 @@ def revoke(
     as_json: JsonOpt = False,
 ) -> None:
     """Revoke a peer's access. Revoking an invite also removes everyone who joined with it."""
-    from decentra.host.admin_client import AdminClient
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
-
     target = _parse_subject(subject)
     organiser = AdminClient(RunDir(run_dir), service)
     answer = run_once(lambda: organiser.revoke(target))
@@ -41,10 +37,6 @@ def revoke(
 
 
 def _parse_subject(text: str) -> Subject:
-    from decentra.protocol.auth.credentials import get_token
-    from decentra.protocol.names import Subject, SubjectKind
-    from decentra.runs.run_dir import read_invites
-
     subject = Subject.parse(text)
     is_bare_name = subject.kind is SubjectKind.NAME and not text.startswith("name:")
     if is_bare_name and (is_invite(text) or os.path.isfile(text)):

@@ -8,6 +8,9 @@ from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_answer, print_note
 from decentra.errors import ConfigError
 from decentra.runtime import activity
+lazy from decentra.host.admin_client import AdminClient
+lazy from decentra.runs.run_dir import RunDir
+lazy from decentra.runtime.event_loop import run_once
 
 
 @app.command()
@@ -45,10 +48,6 @@ def rollback(
     example with '--lr-factor 0.5'. If a peer caused the problem, first remove it with
     'decentra revoke RUN_DIR PEER'.
     """
-    from decentra.host.admin_client import AdminClient
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
-
     targets = [target for target in (to_round, before_peer) if target is not None]
     if len(targets) != 1:
         raise ConfigError("rollback: specify either --to ROUND or --before PEER")

@@ -3,12 +3,10 @@
 A stage is a phase of a run with its own budget (in tokens or rounds), learning rate and dataset.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -21,11 +19,14 @@ from decentra.cli.organising.init import (
 )
 from decentra.cli.output import print_answer
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from decentra.config.stages import StageSpec
-    from decentra.host.stage_plan import StageRequest
-    from decentra.protocol.run_state import RunState
+lazy from decentra.config.stages import DEFAULT_SCHEDULER, StageSpec, check_has_stages
+lazy from decentra.host.admin_client import open_admin_client
+lazy from decentra.host.stage_plan import StageRequest, plan_stage
+lazy from decentra.protocol.run_state import RunState
+lazy from decentra.runs.creating.dataset_rows import prepare_later_dataset
+lazy from decentra.runs.run_dir import RunDir
+lazy from decentra.runtime.event_loop import run_once
+lazy from decentra.train.schedule import Schedule
 
 MAX_TOKENS = 1e18
 
@@ -72,12 +73,6 @@ def stage(
     restart, and no round is discarded. A checkpoint is kept at the end of each stage. The host does
     not need to be running for this command.
     """
-    from decentra.config.stages import check_has_stages
-    from decentra.host.admin_client import open_admin_client
-    from decentra.host.stage_plan import StageRequest
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
-
     num_tokens = None if tokens is None or math.isnan(tokens) else round(tokens)
     request = StageRequest(is_cooldown, is_extension, num_tokens, rounds, learning_rate, lr_floor)
     request.check(has_dataset=bool(dataset))
@@ -89,8 +84,6 @@ def stage(
         dataset, dataset_config, dataset_split, columns, needs_text=needs_text
     )
     if dataset_spec is not None:
-        from decentra.runs.creating.dataset_rows import prepare_later_dataset
-
         request = replace(request, dataset=prepare_later_dataset(dataset_spec, manifest))
 
     async def start_stage() -> str:
@@ -103,14 +96,9 @@ def stage(
 
 
 def _plan(request: StageRequest, state: RunState) -> StageSpec:
-    from decentra.config.stages import DEFAULT_SCHEDULER
-    from decentra.host.stage_plan import plan_stage
-
     arguments = state.manifest.sft or {}
     current_lr = state.learning_rate
     scheduler = arguments.get("lr_scheduler_type", DEFAULT_SCHEDULER)
     if len(state.stages) == 1 and scheduler != DEFAULT_SCHEDULER:
-        from decentra.train.schedule import Schedule
-
         current_lr = state.stage.spec.peak_lr * Schedule(arguments).curve(state.progress or 0.0)
     return plan_stage(state, request, current_lr)

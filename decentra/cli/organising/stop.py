@@ -6,6 +6,9 @@ import typer
 
 from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_answer
+lazy from decentra.host.admin_client import AdminClient
+lazy from decentra.runs.run_dir import RunDir
+lazy from decentra.runtime.event_loop import run_once
 
 
 @app.command()
@@ -24,10 +27,6 @@ def stop(
     An async run waits for the peers' final deltas. Run 'stop' again to end the run without waiting.
     If the host is still missing the latest weights, 'stop' ends the run without those weights.
     """
-    from decentra.host.admin_client import AdminClient
-    from decentra.runs.run_dir import RunDir
-    from decentra.runtime.event_loop import run_once
-
     organiser = AdminClient(RunDir(run_dir), service)
     answer = run_once(lambda: organiser.stop(reason))
     print_answer(answer, as_json=as_json)

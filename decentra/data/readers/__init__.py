@@ -10,6 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+lazy from datasets import load_dataset_builder
+
 from decentra.config import ColumnMap
 from decentra.data.file_types import get_suffix
 from decentra.data.readers.arrow import decode_table, read_arrow, read_dataset, read_parquet
@@ -95,8 +97,6 @@ def read_card(folder: Path, split: str | None) -> set[Path] | None:
     Raises:
         DataError: If the card is malformed, has no default configuration or does not list `split`.
     """
-    from datasets import load_dataset_builder
-
     card = folder / "README.md"
     with map_errors(card, "lists no training files; pass the files to --data directly"):
         if not card.is_file() or not _CARD_WITH_CONFIGS.match(card.read_bytes()):

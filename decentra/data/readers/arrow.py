@@ -7,6 +7,10 @@ from itertools import chain
 from tempfile import TemporaryDirectory
 from typing import Any
 
+lazy from datasets import Dataset, load_dataset, load_from_disk
+lazy from pyarrow import JsonType
+lazy from pyarrow.parquet import ParquetFile
+
 from decentra.data.readers.source import DataFile, RawRows
 from decentra.data.report import add_to_tally
 from decentra.data.splits import choose_split
@@ -18,8 +22,6 @@ PARQUET_BUFFER_BYTES = 1 << 20
 
 def read_parquet(source: DataFile) -> RawRows:
     """Streams a Parquet file page by page, so memory does not depend on its row groups."""
-    from pyarrow.parquet import ParquetFile
-
     with source.path.open("rb") as file:  # `load_dataset` would treat the path as a glob pattern.
         parquet = ParquetFile(file, buffer_size=PARQUET_BUFFER_BYTES, pre_buffer=False)
         yield from _number_rows(parquet.iter_batches(BATCH_ROWS, use_threads=False))
@@ -27,15 +29,11 @@ def read_parquet(source: DataFile) -> RawRows:
 
 def read_arrow(source: DataFile) -> RawRows:
     """Streams an Arrow file that the datasets library wrote."""
-    from datasets import Dataset
-
     return _number_rows(Dataset.from_file(str(source.path)).with_format("arrow").iter(BATCH_ROWS))
 
 
 def read_dataset(source: DataFile) -> RawRows:
     """Streams one split of a folder written by `save_to_disk`, or of a dataset on the Hub."""
-    from datasets import load_dataset, load_from_disk
-
     path = source.path
     with TemporaryDirectory() as lock_folder:  # HF_HOME may be shared or read-only.
         if path.exists():
@@ -89,8 +87,6 @@ def _decode_class_labels(value: Any, names: list[str]) -> Any:
 
 
 def _decode_value(value: Any, arrow_type: Any) -> Any:
-    from pyarrow import JsonType
-
     if isinstance(value, str) and isinstance(arrow_type, JsonType):
         return json.loads(value)
     if isinstance(value, list) and hasattr(arrow_type, "value_type"):

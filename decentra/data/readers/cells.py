@@ -5,6 +5,8 @@ from datetime import datetime, time
 from decimal import ROUND_HALF_UP, Decimal, localcontext
 from typing import Any
 
+lazy from openpyxl.utils.escape import unescape
+
 # Quoted text, colours, currencies, padding and escaped characters in a number format.
 _DECORATION = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].|[\s$\u20ac\u00a3\u00a5()]')
 _FIXED_POINT = re.compile(r"(?:#,##)?(0+)(?:\.(0+))?(%?)")  # Formats such as 000, 0.00 and 0%.
@@ -21,8 +23,6 @@ def cell_to_text(cell: Any) -> str:
             return _format_number(number, cell.number_format or "")
         case datetime() as moment if moment.time() == time():
             return str(moment.date())
-    from openpyxl.utils.escape import unescape
-
     # Excel stores a carriage return as _x000D_.
     return str(unescape(str(cell.value))).replace("\r\n", "\n")
 

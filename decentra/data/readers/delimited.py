@@ -24,7 +24,6 @@ DELIMITERS = ",;\t|"
 NO_DELIMITER = "\x1f"  # In a table with one column, a comma or a semicolon is ordinary text.
 SAMPLE_LINES = 100
 SAMPLE_CHARACTERS = 1 << 20
-SNIFFED_CHARACTERS = 1 << 14
 
 # A quotation mark inside a TSV cell that is not enclosed. A writer that quotes never produces this.
 _BARE_MARK = re.compile(r'(?:^|\t) *+[^"\t]++"')
@@ -77,9 +76,10 @@ def _read_sample(path: Path) -> list[str]:
 
 
 def _choose_delimiter(sample: list[str], source: DataFile) -> str:
-    """Returns the delimiter that separates the expected column names, or else CleverCSV's choice.
+    """Returns the delimiter that separates the expected column names.
 
-    The names take precedence because cells of prose or code mislead every dialect detector.
+    Cells of prose or code mislead every dialect detector. A table without such names is refused,
+    and the delimiter that occurs in the most lines only determines how the error lists them.
     """
     headers = {}
     for delimiter in DELIMITERS:
@@ -91,13 +91,7 @@ def _choose_delimiter(sample: list[str], source: DataFile) -> str:
     if headers:
         return min(headers, key=headers.__getitem__)
 
-    from clevercsv import Detector
-
-    first_line = next((line for line in sample if set(line) & set(DELIMITERS)), ",")
-    candidates = [delimiter for delimiter in DELIMITERS if delimiter in first_line]
-    text = "".join(sample)[:SNIFFED_CHARACTERS]
-    dialect = Detector().detect(text, delimiters=candidates, method="consistency")
-    return (dialect and dialect.delimiter) or max(candidates, key=first_line.count)
+    return max(DELIMITERS, key=lambda delimiter: sum(delimiter in line for line in sample))
 
 
 def _choose_quoting(path: Path, num_title_lines: int, delimiter: str, width: int) -> int:

@@ -5,6 +5,9 @@ from functools import partial
 from io import TextIOWrapper
 from pathlib import Path
 
+lazy from fsspec.implementations.local import LocalFileSystem
+lazy from fsspec.utils import infer_compression
+
 from decentra.data.file_types import COMPRESSED_SUFFIXES
 from decentra.data.normalize import MAX_ROW_CHARACTERS, TOO_LONG
 from decentra.data.readers.source import map_errors
@@ -45,9 +48,6 @@ def read_passages(path: Path) -> Iterator[str]:
 
 def read_line_parts(path: Path, max_characters: int) -> Iterator[str]:
     """Yields the lines of a file, and splits those that are longer than `max_characters`."""
-    from fsspec.implementations.local import LocalFileSystem
-    from fsspec.utils import infer_compression
-
     compression = None
     if path.suffix.lower() in COMPRESSED_SUFFIXES:
         compression = infer_compression(path.name)

@@ -8,6 +8,10 @@ from itertools import islice
 from typing import IO, Any
 from zipfile import ZipFile, is_zipfile
 
+lazy from openpyxl.cell.read_only import EMPTY_CELL
+lazy from openpyxl.reader.excel import ExcelReader
+lazy from openpyxl.utils import column_index_from_string
+
 from decentra.data.chats import UnusableRow
 from decentra.data.columns import find_trained
 from decentra.data.readers.cells import cell_to_text
@@ -46,8 +50,6 @@ class _Workbook:
         self._placeholders = (None, 0) if _NOT_CALCULATED.search(settings) else (None,)
 
     def _load(self, *, data_only: bool) -> Any:
-        from openpyxl.reader.excel import ExcelReader
-
         reader = ExcelReader(self._file, read_only=True, data_only=data_only, keep_links=False)
         reader.read()
         return reader
@@ -58,8 +60,6 @@ class _Workbook:
 
     def find_merged(self, title: str) -> dict[tuple[int, int], int]:
         """Maps the row number and column index of each merged cell to its last row number."""
-        from openpyxl.utils import column_index_from_string
-
         parts = {sheet.name: link.target for sheet, link in self._reader.parser.find_sheets()}
         ranges = _MERGED_RANGE.findall(self._reader.archive.read(parts[title]))
         return {
@@ -69,8 +69,6 @@ class _Workbook:
 
     def may_be_uncalculated(self, cell: Any) -> bool:
         """Returns whether a cell looks like a formula that no program has calculated."""
-        from openpyxl.cell.read_only import EMPTY_CELL
-
         return cell is not EMPTY_CELL and cell.data_type == "n" and cell.value in self._placeholders
 
     def read_formulas(self, title: str) -> Iterator[tuple[int, Any]]:

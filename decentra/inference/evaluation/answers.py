@@ -1,12 +1,12 @@
 """Generates answers for evaluation examples (rows) and compares them with the references."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from sacrebleu.metrics.chrf import CHRF
+lazy from transformers import PreTrainedTokenizerBase
 
 from decentra.errors import ConfigError
 from decentra.inference.evaluation.rows import EvalRow
@@ -15,11 +15,7 @@ from decentra.models.hf.architecture import count_positions
 from decentra.models.hf.tokenizer import decode
 from decentra.runtime import activity
 from decentra.train.rows.encoding import IGNORED_LABEL
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 BATCH_TOKENS = 8192  # includes prompts, answers and padding
 # Generation stops at this multiple of the reference length, but allows at least MIN_ANSWER_TOKENS.
@@ -69,8 +65,6 @@ def expected_answer(tokenizer: PreTrainedTokenizerBase, row: EvalRow) -> str:
 
 def compute_chrf(answers: Sequence[str], expected: Sequence[str]) -> float:
     """Returns the corpus-level chrF score (Popovic, WMT 2015), from 0 to 100, using sacreBLEU."""
-    from sacrebleu.metrics.chrf import CHRF
-
     return float(CHRF().corpus_score(answers, [expected]).score)
 
 

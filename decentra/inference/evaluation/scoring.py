@@ -6,11 +6,8 @@ teacher forcing, so a single forward pass yields both metrics.
 Shapes: R rows, B batch size, T tokens, A target tokens per row, V vocabulary size.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -24,9 +21,7 @@ from decentra.models.evaluate import check_tokens
 from decentra.runtime import activity
 from decentra.train.rows.encoding import IGNORED_LABEL
 from decentra.train.rows.packing import make_batches
-
-if TYPE_CHECKING:
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 BATCH_TOKENS = 512  # includes padding; the logits use 0.5 GB with the largest vocabularies
 SORTED_TOKENS = 1 << 16  # rows are sorted by length in groups of this many tokens to reduce padding

@@ -1,16 +1,18 @@
 """Loads, validates and serialises the configuration of a PEFT adapter, which is untrusted."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
+lazy import transformers
+lazy from peft import LoraConfig, PeftModel, get_peft_config, get_peft_model
+lazy from transformers import PreTrainedConfig, PreTrainedModel
+lazy from transformers.models.auto import modeling_auto
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
@@ -19,10 +21,6 @@ from decentra.models.hf.base_location import recorded_base
 from decentra.models.hf.meta_model import build_meta_model, build_with_limits, count_parameters
 from decentra.models.hf.pretrained import SPARE_PARAMETERS
 from decentra.models.hf.quantization import keep_differentiable
-
-if TYPE_CHECKING:
-    from peft import LoraConfig, PeftModel
-    from transformers import PreTrainedConfig, PreTrainedModel
 
 
 def load_adapter_config(folder: Path) -> LoraConfig:
@@ -35,8 +33,6 @@ def load_adapter_config(folder: Path) -> LoraConfig:
         ConfigError: If the configuration is missing or PEFT rejects it.
         IntegrityError: If the file fails the sanitiser's checks.
     """
-    from peft import get_peft_config
-
     try:
         values = json.loads(sanitiser.read(folder, sanitiser.ADAPTER_CONFIG))
         base_path = Path(str(values.get("base_model_name_or_path")))
@@ -64,8 +60,6 @@ def check_adapter_limits(
         ConfigError: If PEFT cannot build the adapter.
         IntegrityError: If the adapter has too many parameters or exceeds the resource limits.
     """
-    from peft import get_peft_model
-
     # Import before forking. Otherwise PEFT would import bitsandbytes in the forked subprocess,
     # which must not access the GPU driver.
     with suppress(ImportError):
@@ -135,8 +129,6 @@ def add_lora(model: PreTrainedModel, config: LoraConfig) -> PeftModel:
         model: A transformers model, which PEFT modifies in place.
         config: A `peft.LoraConfig`.
     """
-    from peft import get_peft_model
-
     keep_differentiable(model)
     return get_peft_model(model, config)
 
@@ -150,9 +142,6 @@ def peft_loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     Args:
         config: The base model's config.json.
     """
-    import transformers
-    from transformers.models.auto import modeling_auto
-
     name = (config.get("architectures") or [""])[0]
     causal_name = modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.get("model_type", ""))
     has_head = name not in modeling_auto.MODEL_MAPPING_NAMES.values()

@@ -4,25 +4,19 @@ By default, PEFT only warns about unexpected tensors. A mismatched adapter then 
 the user unknowingly gets the base model's outputs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from torch import Tensor
+lazy from peft import PeftModel
 
 from decentra.errors import ConfigError
 from decentra.hub.files import TensorFiles
 from decentra.hub.sanitiser import ADAPTER_WEIGHTS
 from decentra.models.hf.adapter_config import adapter_view
 from decentra.models.hf.architecture import get_embedding
-
-if TYPE_CHECKING:
-    from peft import PeftModel
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 # With other values of `init_lora_weights`, such as "pissa", PEFT rewrites the base weights.
 SAFE_INIT_METHODS = (True, False, "gaussian", "eva", "orthogonal")
@@ -89,8 +83,6 @@ def _check_names(unplaced: Collection[str], missing: Collection[str], origin: st
 
 
 def _load_strictly(model: Model, view: str, folder: Path) -> PeftModel:
-    from peft import PeftModel
-
     try:
         model = PeftModel.from_pretrained(model, view, strict_adapter_check="ignore")
         # Load the adapter again, because only `load_adapter` reports missing and unexpected keys.

@@ -4,20 +4,15 @@ The functions select LoRA target layers, check the output head and determine the
 They need no weights, so the model can be on the meta device (`meta_model`).
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from torch import Tensor, nn
+lazy from transformers import PreTrainedConfig, PreTrainedModel
 
 from decentra.errors import ConfigError
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedModel
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 # Mamba kernels read the weights of these layers directly, which would bypass an adapter.
 _MAMBA_KERNEL_LAYERS = ("out_proj", "x_proj", "dt_proj")
@@ -42,8 +37,6 @@ def adapter_targets(meta_model: PreTrainedModel) -> list[str]:
 
 def _text_model(meta_model: PreTrainedModel) -> Any:
     """Returns the innermost `PreTrainedModel` that contains the token embeddings."""
-    from transformers import PreTrainedModel
-
     embeddings = meta_model.get_input_embeddings()
     innermost = meta_model
     for module in meta_model.modules():
@@ -53,8 +46,6 @@ def _text_model(meta_model: PreTrainedModel) -> Any:
 
 
 def _collect_linear_layers(module: nn.Module, layers: set[nn.Module], *, is_in_block: bool) -> None:
-    from transformers import PreTrainedModel
-
     is_mamba = hasattr(module, "A_log") and hasattr(module, "D")
     is_in_block = is_in_block or isinstance(module, nn.ModuleList)
     for name, child in module.named_children():

@@ -8,6 +8,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from torch import Tensor, nn
+lazy from transformers import AttentionInterface
+lazy from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward
+lazy from transformers.utils.import_utils import is_causal_conv1d_available
 
 from decentra.errors import ConfigError
 
@@ -18,8 +21,6 @@ def repeat_key_heads() -> None:
     Call it for GPUs without flash attention. Their memory-efficient kernel does not support
     grouped-query attention, so torch would use the math kernel, which stores all scores in fp32.
     """
-    from transformers import AttentionInterface
-
     AttentionInterface.register("sdpa", _attend_with_repeated_heads)
 
 
@@ -31,8 +32,6 @@ def _attend_with_repeated_heads(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward
-
     num_groups = getattr(module, "num_key_value_groups", 1)
     layer: Any = module
     if query_BHTD.shape[2] > 1:  # a single token has few scores, and a large cache to repeat
@@ -47,8 +46,6 @@ def check_can_pack(meta_model: nn.Module, device: str) -> None:
     Linear attention, Mamba and similar layers begin with a convolution over tokens. Only the kernel
     of the causal-conv1d package stops it at the boundaries between sequences.
     """
-    from transformers.utils.import_utils import is_causal_conv1d_available
-
     sources = {type(layer).__module__ for layer in meta_model.modules()}
     if not any(hasattr(import_module(source), "causal_conv1d_fn") for source in sources):
         return

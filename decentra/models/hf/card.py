@@ -14,6 +14,7 @@ from typing import Any
 
 import yaml
 from huggingface_hub import RepoCard
+lazy import transformers
 
 from decentra.config.manifest import MAX_LICENCE_CHARS
 from decentra.errors import without_invites
@@ -236,8 +237,6 @@ def _configured_class(folder: Path) -> str:
 
 def _model_example(class_name: str) -> tuple[str, str]:
     """Returns the library name and example code for loading a full (non-adapter) model."""
-    import transformers
-
     if not class_name:
         load = f'model.load_state_dict(safetensors.torch.load_file(f"{{FOLDER}}/{WEIGHTS_FILE}"))'
         return "pytorch", f"import safetensors.torch\n\n{load}"
@@ -261,8 +260,6 @@ def _peft_example(config: Mapping[str, Any]) -> str:
 
 def _local_base_example(config: Mapping[str, Any], saved_class: str) -> str:
     """Returns code that loads an adapter onto the base model in its folder, from any directory."""
-    import transformers
-
     name = "AutoModelForCausalLM" if config.get("task_type") == "CAUSAL_LM" else saved_class
     imports = f"from transformers import {name}\n" if hasattr(transformers, name) else ""
     return (

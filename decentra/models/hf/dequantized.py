@@ -18,6 +18,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
+lazy from bitsandbytes.functional import QuantState, dequantize_4bit
+lazy from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
 from decentra.errors import IntegrityError
 from decentra.hub.files import TensorFiles
@@ -92,8 +94,6 @@ class DequantizedFiles(TensorFiles):
 
     def _read_mxfp4(self, name: str, experts: slice | None) -> Tensor:
         """Dequantizes an MXFP4 tensor to shape [E, I, O], the layout that GPT-OSS uses."""
-        from transformers.integrations.mxfp4 import convert_moe_packed_tensors
-
         self.shape(name)  # validates the shape
         expected = super().shape(name + MXFP4_BLOCKS)[:-1]
         has_scales = name + MXFP4_SCALES in self._saved
@@ -203,8 +203,6 @@ class BitsAndBytesFiles(TensorFiles):
 
 
 def _dequantize_4_bits(packed: Tensor, saved_state: dict[str, Tensor]) -> Tensor:
-    from bitsandbytes.functional import QuantState, dequantize_4bit
-
     state: Any = QuantState.from_dict(saved_state, packed.device)
     # Validate the sizes here, because the bitsandbytes kernels do not check them.
     num_values = prod(state.shape)

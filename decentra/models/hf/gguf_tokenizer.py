@@ -5,15 +5,12 @@ looks that name up by a hash of token ids, so it rejects every vocabulary that i
 module derives the name from the rules instead.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from transformers import PreTrainedTokenizerBase
 
 from decentra.hub.config_keys import Json
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
 
 GPT2_PATTERN = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
 QWEN2_PATTERN = (

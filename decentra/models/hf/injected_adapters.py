@@ -11,6 +11,7 @@ breaks if the folder is moved.
 from typing import Any
 
 from torch import Tensor
+lazy from peft import get_peft_model_state_dict
 
 from decentra.hub.files import BASE_FOLDER
 
@@ -35,8 +36,6 @@ def split_state(model: Any, adapter: str) -> dict[str, Tensor]:
         References to the model's tensors, not copies. Base model tensor names are prefixed with
         `BASE_FOLDER` and a slash.
     """
-    from peft import get_peft_model_state_dict
-
     state = model.state_dict(keep_vars=True)
     adapter_state = get_peft_model_state_dict(model, state, adapter, save_embedding_layers=False)
     saved = {PEFT_PREFIX + name: tensor for name, tensor in adapter_state.items()}

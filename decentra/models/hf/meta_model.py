@@ -5,17 +5,28 @@ and each configuration is then built in a subprocess with CPU time and memory li
 is a model on the meta device, which provides tensor names and shapes without allocating memory.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+lazy import transformers
+lazy from accelerate import init_empty_weights
+lazy from transformers import (
+    CONFIG_MAPPING,
+    MODEL_FOR_CAUSAL_LM_MAPPING,
+    AutoConfig,
+    PreTrainedConfig,
+    PreTrainedModel,
+)
+lazy from transformers.models.auto.modeling_auto import (
+    MODEL_FOR_MASKED_LM_MAPPING_NAMES,
+    MODEL_MAPPING_NAMES,
+)
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
@@ -23,9 +34,6 @@ from decentra.hub.download import download_config
 from decentra.hub.files import CONFIG_FILE, read_json
 from decentra.hub.limits import run_with_limits
 from decentra.models.hf import transformers_internals
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedModel
 
 MAX_LAYERS = 2048
 BUILD_CPU_S = 60
@@ -36,8 +44,6 @@ SPARE_BUFFER_BYTES = 1 << 29  # allowance for attention masks and position table
 
 def check_is_causal_lm(config: PreTrainedConfig) -> None:
     """Raises ConfigError unless `config` describes a causal language model."""
-    from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
-
     model_class = find_model_class(config)
     is_masked_lm = config.model_type in MODEL_FOR_MASKED_LM_MAPPING_NAMES
     is_encoder = is_masked_lm and not getattr(config, "is_decoder", False)
@@ -61,9 +67,6 @@ def find_model_class(config: PreTrainedConfig, *, has_head: bool = True) -> Any:
     Like TRL, this function prefers the class listed in config.json if that class has a head, and
     otherwise uses `AutoModelForCausalLM`. With `has_head=False`, it returns `AutoModel`.
     """
-    import transformers
-    from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
-
     if not has_head:
         return transformers.AutoModel
     name = (config.architectures or [""])[0]
@@ -98,8 +101,6 @@ def build_meta_model(
 
 def build_without_weights(config: PreTrainedConfig) -> PreTrainedModel:
     """Builds an fp32 model with meta parameters but allocated buffers, such as RoPE frequencies."""
-    from accelerate import init_empty_weights
-
     from_config = transformers_internals.from_config(find_model_class(config))
     with init_empty_weights(include_buffers=False):
         return from_config(deepcopy(config), dtype=torch.float32)
@@ -144,8 +145,6 @@ def config_from_bytes(data: bytes) -> PreTrainedConfig:
 
 
 def _parse_config(allowed: bytes) -> PreTrainedConfig:
-    from transformers import AutoConfig
-
     with sanitiser.view({CONFIG_FILE: allowed}) as folder:
         try:
             config: PreTrainedConfig = AutoConfig.from_pretrained(folder, trust_remote_code=False)
@@ -188,9 +187,6 @@ def build_with_limits(description: str, build: Callable[[], Any]) -> Any:
 
 def _import_model_code(values: Mapping[str, Any]) -> None:
     """Triggers the lazy import of the model's transformers module by looking up its class."""
-    import transformers
-    from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
-
     with suppress(KeyError, TypeError, ImportError):
         MODEL_FOR_CAUSAL_LM_MAPPING[CONFIG_MAPPING[values["model_type"]]]
     with suppress(LookupError, TypeError, ImportError):

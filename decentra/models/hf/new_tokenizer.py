@@ -1,19 +1,18 @@
 """Creates or loads the tokenizer for training from scratch, ensuring that it has an EOS token."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+lazy from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
+lazy from transformers.convert_slow_tokenizer import bytes_to_unicode
 
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
 from decentra.hub.download import resolve_model
 from decentra.hub.files import read_json
 from decentra.models.hf.tokenizer import load_tokenizer
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
 
 EOS_TOKEN = "<|endoftext|>"
 BYTE_EOS_ID = 0xFF  # this byte never occurs in valid UTF-8
@@ -22,10 +21,6 @@ MAX_BYTE_VOCAB = 512  # models with a larger vocabulary are assumed to need a su
 
 def make_byte_tokenizer() -> PreTrainedTokenizerBase:
     """Returns a byte-level transformers tokenizer whose 256 token ids are UTF-8 byte values."""
-    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
-    from transformers import PreTrainedTokenizerFast
-    from transformers.convert_slow_tokenizer import bytes_to_unicode
-
     tokens = bytes_to_unicode() | {BYTE_EOS_ID: EOS_TOKEN}
     backend = Tokenizer(models.BPE({token: byte for byte, token in tokens.items()}, []))
     backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)

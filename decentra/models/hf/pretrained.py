@@ -3,14 +3,13 @@
 Model files are untrusted, so the size of the weights is checked against the configuration.
 """
 
-from __future__ import annotations
-
 import json
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+lazy from transformers import BitsAndBytesConfig, GenerationConfig, PreTrainedModel
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
@@ -24,9 +23,6 @@ from decentra.models.hf.meta_model import (
     load_model_config,
 )
 from decentra.models.hf.quantization import prepare_loading
-
-if TYPE_CHECKING:
-    from transformers import GenerationConfig, PreTrainedModel
 
 MAX_PARAMETERS_PER_BYTE = 4  # twice the density of a 4-bit checkpoint, to leave a margin
 SPARE_PARAMETERS = 1 << 20
@@ -66,8 +62,6 @@ def load_generation_config(folder: Path) -> GenerationConfig | None:
         ConfigError: If transformers rejects the settings.
         IntegrityError: If the file is corrupt.
     """
-    from transformers import GenerationConfig
-
     if not (folder / sanitiser.GENERATION_CONFIG).is_file():
         return None
     try:
@@ -97,8 +91,6 @@ def precision_arguments(
     if bits != 4:
         half = torch.float16 if compute_dtype == torch.float16 else torch.bfloat16
         return {"dtype": torch.float32 if bits == 32 else half, **placement}
-
-    from transformers import BitsAndBytesConfig
 
     if find_spec("bitsandbytes") is None:
         raise ConfigError("4-bit weights require bitsandbytes: pip install bitsandbytes")

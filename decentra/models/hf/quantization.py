@@ -9,17 +9,14 @@ After dequantization, an FP8 or MXFP4 MoE model is treated like an unquantized m
 train a subset of its experts and store the others at reduced precision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from torch import nn
+lazy from transformers import PreTrainedConfig
 
 from decentra.config.sections import Bits
 from decentra.errors import ConfigError
-
-if TYPE_CHECKING:
-    from torch import nn
-    from transformers import PreTrainedConfig
 
 BITSANDBYTES = "bitsandbytes"
 DEQUANTIZED_METHODS = ("fp8", "mxfp4")

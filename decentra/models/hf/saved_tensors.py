@@ -5,16 +5,16 @@ name is the key that peers use to synchronise it. `export` writes the trained te
 saved names.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+lazy from peft import LoraConfig, get_peft_model_state_dict
+lazy from transformers import PreTrainedTokenizerBase
 
 from decentra.config import ADAPTER
 from decentra.data.files import is_hub_name
@@ -25,10 +25,6 @@ from decentra.models.hf import sentence_models, transformers_internals
 from decentra.models.hf.adapter_config import serialize_adapter_config
 from decentra.models.hf.classes import is_transformers_model
 from decentra.models.hf.injected_adapters import injected_adapters, split_state
-
-if TYPE_CHECKING:
-    from peft import LoraConfig
-    from transformers import PreTrainedTokenizerBase
 
 
 class ExportedTensor(NamedTuple):
@@ -58,8 +54,6 @@ def saved_state(model: Any) -> dict[str, Any]:
     """
     model = _unwrap(model)
     if _is_peft_model(model):
-        from peft import get_peft_model_state_dict
-
         state = model.state_dict(keep_vars=True)
         return dict(get_peft_model_state_dict(model, state, save_embedding_layers=False))
 

@@ -6,15 +6,17 @@ does not limit CPU time or memory. A tokenizer's normalizers and padding setting
 these resources.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+
+lazy from torch import Tensor
+lazy from transformers import AutoTokenizer, PreTrainedConfig, PreTrainedTokenizerBase
+lazy from transformers.utils.chat_template_utils import render_jinja_template
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
@@ -22,10 +24,6 @@ from decentra.hub.files import CONFIG_FILE
 from decentra.hub.limits import run_with_limits
 from decentra.models.hf.meta_model import config_from_bytes
 from decentra.runtime.devices import is_out_of_memory
-
-if TYPE_CHECKING:
-    from torch import Tensor
-    from transformers import PreTrainedTokenizerBase
 
 Chat = list[dict[str, Any]]
 
@@ -63,8 +61,6 @@ def load_tokenizer(folder: Path) -> PreTrainedTokenizerBase:
         IntegrityError: If the files fail the sanitiser's checks or the tokenizer exceeds the
             resource limits.
     """
-    from transformers import AutoTokenizer, PreTrainedConfig
-
     files = sanitiser.read_auxiliary_files(folder, _is_needed_by_tokenizer)
     if files.keys() <= {CONFIG_FILE}:  # transformers would create an empty tokenizer
         raise ConfigError(
@@ -169,8 +165,6 @@ def check_chat_template_files(files: Mapping[str, bytes]) -> None:
 
 
 def _check_template_limits(templates: list[str], special_tokens: Mapping[str, Any]) -> None:
-    from transformers.utils.chat_template_utils import render_jinja_template
-
     render: Any = render_jinja_template  # the upstream type annotation is outdated
 
     def rendered_length(template: str, chat: Chat) -> int:

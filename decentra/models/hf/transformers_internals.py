@@ -5,14 +5,11 @@ of these attributes, and ruff checks that no other module in `models` accesses p
 `hub.config_keys` also depends on transformers internals: it scans the source for config keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from torch import Tensor
-    from transformers import PreTrainedModel
+lazy from torch import Tensor
+lazy from transformers import PreTrainedModel
 
 
 def from_config(model_class: Any) -> Callable[..., PreTrainedModel]:

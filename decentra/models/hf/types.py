@@ -1,4 +1,4 @@
-"""Model type alias. Import this module only under `TYPE_CHECKING`, because PEFT loads slowly."""
+"""Model type alias. Import this module lazily, because PEFT loads slowly."""
 
 from peft import PeftModel
 from transformers import PreTrainedModel

@@ -7,18 +7,13 @@ output layer. An adapter does not modify that layer and cannot learn to distingu
 Shapes: R rows of the output layer, D hidden size.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+lazy from transformers import PreTrainedModel
 
 from decentra.models.hf.weight_samples import read_first_rows
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedModel
 
 NUM_COMPARED_ROWS = 32  # number of rows read around the token and at the end of the vocabulary
 # A token is untrained if its row is this close to zero or to another row, as a fraction of the

@@ -8,6 +8,7 @@ from typing import Any, BinaryIO
 
 import torch
 from torch import Tensor
+lazy from huggingface_hub import HfFileSystem
 
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
@@ -98,8 +99,6 @@ def _group_by_file(folder: Path, names: Sequence[str]) -> dict[str, list[str]]:
 @contextmanager
 def _open_weights(path: Path, hub: str | None) -> Iterator[Any]:
     """Opens a local weights file, falling back to HTTP range requests to the Hub."""
-    from huggingface_hub import HfFileSystem
-
     if path.is_file():
         with path.open("rb") as file:
             yield file

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+lazy from transformers.integrations.moe import ExpertsInterface
 
 from decentra.models.hf import transformers_internals
 from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
@@ -241,8 +242,6 @@ def separate_experts(model: nn.Module, storage: FrozenStorage, device: torch.dev
         storage: The storage format and location of frozen weights.
         device: The compute device. Defaults to the device of each layer's fused tensors.
     """
-    from transformers.integrations.moe import ExpertsInterface
-
     ExpertsInterface.register(IMPLEMENTATION, _forward)
     prefetcher = Prefetcher()
     for module in fused_modules(model).values():

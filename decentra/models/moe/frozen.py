@@ -18,6 +18,7 @@ from typing import Self
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+lazy from bitsandbytes.functional import QuantState, dequantize_4bit, quantize_4bit
 
 from decentra.models.moe.offloading import Prefetcher
 from decentra.runtime import devices
@@ -254,8 +255,6 @@ def _pack_int8(exact_RI: Tensor) -> tuple[Tensor, Tensor]:
 
 def _pack_nf4(exact_RI: Tensor) -> tuple[Tensor, Tensor]:
     """Quantizes rows to NF4. Each row is padded so that no quantization block spans two rows."""
-    from bitsandbytes.functional import quantize_4bit
-
     num_rows, num_columns = exact_RI.shape
     padded = F.pad(exact_RI, (0, -num_columns % NF4_BLOCK_SIZE)).contiguous()
     packed, state = quantize_4bit(padded, blocksize=NF4_BLOCK_SIZE, quant_type="nf4")
@@ -263,8 +262,6 @@ def _pack_nf4(exact_RI: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _unpack_nf4(values: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
-    from bitsandbytes.functional import QuantState, dequantize_4bit
-
     *row_shape, row_bytes = values.shape
     state = QuantState(  # type: ignore[no-untyped-call]
         absmax=scales.flatten(),

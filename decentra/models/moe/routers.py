@@ -6,19 +6,15 @@ on an architecture's built-in auxiliary loss, and it works with both fused and p
 Shapes: T tokens, E experts, K experts per token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig
+lazy from transformers import PreTrainedConfig
 
 BALANCING_WEIGHT = 0.01  # the Switch Transformer value (arXiv 2101.03961, section 2.2)
 CHECKPOINT_BALANCING_WEIGHT = 0.001  # the default in most transformers MoE configs

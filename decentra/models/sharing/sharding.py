@@ -11,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+lazy from torch.distributed.tensor import Shard
 
 Box = tuple[slice, ...]  # one slice per leading dimension of a tensor
 
@@ -42,8 +43,6 @@ def reshard(model: nn.Module) -> None:
 
 def describe_unsupported(tensor: Any) -> str:
     """Returns why a DTensor's layout is unsupported, or "" for FSDP2 or hybrid sharding."""
-    from torch.distributed.tensor import Shard
-
     splits = [placement for placement in tensor.placements if not placement.is_replicate()]
     if len(splits) > 1 or any(type(placement) is not Shard for placement in splits):
         return f"has the DTensor placements {tensor.placements}"

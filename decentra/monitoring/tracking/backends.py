@@ -10,6 +10,7 @@ from pathlib import Path
 
 from accelerate import PartialState
 from accelerate.tracking import GeneralTracker, MLflowTracker, TensorBoardTracker, WandBTracker
+lazy import mlflow
 
 from decentra.config import Manifest
 from decentra.monitoring.tracking.supervisor import Tracker
@@ -79,8 +80,6 @@ def _open_wandb(manifest: Manifest, folder: Path) -> Backend:
 def _open_mlflow(manifest: Manifest, folder: Path) -> Backend:
     os.environ.setdefault("MLFLOW_TRACKING_URI", f"sqlite:///{folder / 'mlflow.db'}")
     os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
-    import mlflow
-
     experiment = os.environ.get("MLFLOW_EXPERIMENT_NAME", PROJECT)
     existing_runs = mlflow.search_runs(
         [mlflow.set_experiment(experiment).experiment_id],

@@ -7,6 +7,10 @@ import tempfile
 from dataclasses import dataclass
 from functools import partial
 
+lazy from datasets import load_dataset_builder
+lazy from datasets.exceptions import DatasetNotFoundError
+lazy from huggingface_hub import HfApi, RepoFile, errors
+
 from decentra.config.dataset import CONVERTED_BRANCH, CONVERTED_FILE, is_parquet_name
 from decentra.data.remote_file import GATED
 from decentra.errors import ConfigError, DecentraError, iter_causes
@@ -80,8 +84,6 @@ def _list_splits(
     name_and_revision: str, config: str | None, retrier: Retrier
 ) -> tuple[str, str, FilesBySplit]:
     """Returns the dataset's pinned name, the name of the configuration, and its files."""
-    from huggingface_hub import HfApi
-
     name, _, revision = name_and_revision.partition("@")
     read_info = partial(HfApi(token=False).dataset_info, timeout=LISTING_TIMEOUT_S)
     info = retrier.call(partial(read_info, name, revision=revision or None))
@@ -102,8 +104,6 @@ def _list_splits(
 @raise_hidden_outages()
 def _list_with_card(source: str, config: str | None) -> tuple[str, FilesBySplit]:
     """Returns a configuration's name and files, as the `datasets` library finds them."""
-    from datasets import load_dataset_builder
-
     name, _, commit = source.partition("@")
     # During an outage, the library would fall back to its cache, which does not list the files.
     with tempfile.TemporaryDirectory() as empty_cache:
@@ -122,8 +122,6 @@ def _list_converted(source: str) -> dict[str, FilesBySplit]:
     A conversion has no dataset card, so the `datasets` library would merge its configurations. It
     is recognised by its layout, because the user may name the commit instead of the branch.
     """
-    from huggingface_hub import HfApi, RepoFile
-
     name, _, commit = source.partition("@")
     tree = HfApi(token=False).list_repo_tree(
         name, recursive=True, revision=commit, repo_type="dataset"
@@ -155,9 +153,6 @@ def _choose_config(name: str, requested: str | None, configs: list[str]) -> str:
 
 def _explain(error: Exception, name: str) -> str:
     """Like `explain_hub_error`, but never advises logging in, which peers do not do."""
-    from datasets.exceptions import DatasetNotFoundError
-    from huggingface_hub import errors
-
     # The `datasets` library drops the cause of this error.
     if isinstance(error, DatasetNotFoundError) and "is a gated dataset" in str(error):
         return GATED

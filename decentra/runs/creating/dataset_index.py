@@ -4,7 +4,6 @@ This serves `init --dataset` for datasets on a plain web server. Folders are lis
 links in the server's HTML index pages.
 """
 
-import os
 import re
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -14,12 +13,15 @@ from functools import partial
 from html.parser import HTMLParser
 from urllib.parse import unquote, urljoin
 
+lazy import httpx2
+
 from decentra.config.dataset import MAX_FILES, is_folder_url, is_parquet_name, quote_path, quote_url
 from decentra.data.remote_file import describe_failure, open_url, read_body
 from decentra.data.report import Tally, add_to_tally
 from decentra.data.splits import find_evaluation_files
 from decentra.errors import ConfigError, DataError
 from decentra.runtime.outages import Retrier
+from decentra.runtime.text import common_prefix
 
 MAX_INDEX_BYTES = 4 << 20
 _BOOKKEEPING_FOLDERS = ("_temporary/", "_delta_log/")  # Created by Spark and Delta Lake.
@@ -72,8 +74,7 @@ def list_urls(
                 urls.append(folder_url + quote_path(name))
 
     urls = sorted(set(urls))  # The held-out split must not depend on the argument order.
-    common_start = os.path.commonprefix(urls)  # noqa: RUF071  # Truncated at a slash below.
-    folder_url = common_start.rpartition("/")[0] + "/"
+    folder_url = common_prefix(urls).rpartition("/")[0] + "/"
     if urls and not is_folder_url(folder_url):
         raise ConfigError("--dataset: all files of a dataset must be on the same server")
     return UrlListing(
@@ -164,8 +165,6 @@ def _read_index(folder_url: str) -> bytearray:
 
 def _parse_entries(folder_url: str, retrier: Retrier) -> list[str]:
     """Returns the entry names that an index page links to. Folder names end with a slash."""
-    import httpx2
-
     try:
         page = retrier.call(partial(_read_index, folder_url))
     except (httpx2.HTTPError, OSError) as error:

@@ -15,6 +15,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+lazy from pyarrow import ArrowException
+lazy from pyarrow.parquet import ParquetFile
+
 from decentra.config import ColumnMap, DatasetSpec, parse_config
 from decentra.config.dataset import MAX_FILES, is_plain_text, quote_path
 from decentra.data import preferences
@@ -261,9 +264,6 @@ def _read_footer(
     needs_text: bool,
     with_token: bool,
 ) -> _Footer:
-    from pyarrow import ArrowException
-    from pyarrow.parquet import ParquetFile
-
     url = listing.folder_url + quote_path(name)
     with RemoteFile(url, None, listing.retrier, with_token=with_token) as remote:
         try:
@@ -325,9 +325,6 @@ def _feedback_columns(names: Sequence[str], column_map: ColumnMap | None) -> set
 
 def _read_non_votes(listing: _Listing, footer: _Footer) -> set[str]:
     """Returns the columns that are named like good/bad ratings but hold class labels or scores."""
-    from pyarrow import ArrowException
-    from pyarrow.parquet import ParquetFile
-
     feedback = _feedback_columns(footer.columns, footer.column_map)
     if not feedback:
         return set()

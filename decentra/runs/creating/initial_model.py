@@ -14,6 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+lazy from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerBase
+lazy from trl.chat_template_utils import get_chat_template_end_of_turn_token_id
+
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
 from decentra.hub.download import download_extras, resolve_model
@@ -36,12 +39,7 @@ from decentra.models.scratch import check_keys, make_config
 from decentra.runtime import activity
 
 if TYPE_CHECKING:
-    from transformers import (
-        GenerationConfig,
-        PreTrainedConfig,
-        PreTrainedModel,
-        PreTrainedTokenizerBase,
-    )
+    from transformers import PreTrainedConfig
 
 # These config.json keys describe a saved checkpoint, so they do not apply to training from scratch.
 _CHECKPOINT_KEYS = ("architectures", "auto_map", "quantization_config", "dtype", "torch_dtype")
@@ -147,8 +145,6 @@ def _checked_end_of_turn(
 def _end_of_turn(tokenizer: PreTrainedTokenizerBase) -> int | None:
     if not tokenizer.chat_template:
         return None
-    from trl.chat_template_utils import get_chat_template_end_of_turn_token_id
-
     token: int | None = get_chat_template_end_of_turn_token_id(tokenizer)
     return token
 
@@ -173,8 +169,6 @@ def _generation_config_file(
 
     TRL trains the model to end each answer with the chat template's end-of-turn token.
     """
-    from transformers import GenerationConfig
-
     generation = generation or GenerationConfig.from_model_config(config)
     known_eos_ids = generation.eos_token_id
     candidates = list(known_eos_ids) if isinstance(known_eos_ids, list) else [known_eos_ids]

@@ -5,11 +5,10 @@ checkpoint values are read one fragment at a time. Each tensor is assigned to a 
 parameters, the routers or the experts.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from transformers import PreTrainedConfig
 
 from decentra.deltas.fragments.tensor_kinds import is_router
 from decentra.ids import DENSE, ROUTER, ModuleId
@@ -28,11 +27,7 @@ from decentra.models.sharing.frozen_samples import (
 from decentra.models.sharing.tensors import shared_tensors
 from decentra.models.size import assign_modules
 from decentra.runs.creating.initial_checkpoint import InitialWeights, read_fragment
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig
-
-    from decentra.models.hf.types import Model
+lazy from decentra.models.hf.types import Model
 
 NUM_CHECKPOINT_SAMPLES = 16  # Each sampled matrix may require a request to the Hub.
 

@@ -19,8 +19,6 @@ Settings are merged in this order, from lowest to highest priority: `defaults`, 
 function arguments, and `settings`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import secrets
@@ -30,7 +28,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
+
+lazy from peft import LoraConfig
+lazy from torch import nn
+lazy from transformers import PreTrainedConfig, PreTrainedModel
 
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
 from decentra.config.dataset import NUM_SEEDS
@@ -89,11 +91,6 @@ from decentra.runs.creating.shares import choose_adapter_share, choose_pretraini
 from decentra.runs.run_dir import new_run
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runtime import activity, libraries
-
-if TYPE_CHECKING:
-    from peft import LoraConfig
-    from torch import nn
-    from transformers import PreTrainedConfig, PreTrainedModel
 
 
 @dataclass(frozen=True)

@@ -3,20 +3,14 @@
 Shapes: T tokens, V vocabulary.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor
+lazy from transformers import PreTrainedConfig, PreTrainedModel
 
 from decentra.errors import ConfigError
 from decentra.models.moe.routers import Routing, find_balancing_bias, has_routers, record_routing
 from decentra.runtime import activity
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedModel
 
 NUM_TOKENS = 16
 # The Phi-MoE router only receives a gradient when the top scores are nearly tied, which happens for

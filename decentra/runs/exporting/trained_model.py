@@ -5,17 +5,16 @@ tensor shapes are checked against the manifest. A recipe run is a run that uses 
 training script rather than a custom loop.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import safetensors.torch
 import torch
 from torch import Tensor
+lazy from peft import LoraConfig
+lazy from transformers import PreTrainedConfig
 
 from decentra.config import ADAPTER, Manifest, RunKind
 from decentra.errors import IntegrityError
@@ -36,10 +35,6 @@ from decentra.models.lora_factors import read_factors
 from decentra.models.merging import merge_adapter, merged_config
 from decentra.runs.creating.initial_weights import adapter_weights
 from decentra.runs.size_check import check_size, max_adapter_parameters, max_weights_bytes
-
-if TYPE_CHECKING:
-    from peft import LoraConfig
-    from transformers import PreTrainedConfig
 
 _ADAPTER_KEYS = ("r", "lora_alpha", "target_modules", "target_parameters", "task_type")
 
@@ -186,8 +181,6 @@ def _adapter_changes(
 
 def _checked_adapter(trained: TrainedModel, config: PreTrainedConfig) -> LoraConfig:
     """Returns the run's `LoraConfig`, after checking that the trained tensors fit the model."""
-    from peft import LoraConfig
-
     settings = json.loads(trained.files[ADAPTER])
     adapter = LoraConfig(**{key: settings[key] for key in _ADAPTER_KEYS if key in settings})
     check_adapter_limits(config, adapter, max_adapter_parameters(trained.manifest))

@@ -5,12 +5,9 @@ locally saved credential, or read the organiser's run directory. Each source is
 wrapped in a `RunReader`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from decentra.errors import DecentraError, Refused, Unreachable
 from decentra.protocol.auth.invite import Invite
@@ -22,9 +19,7 @@ from decentra.runs.reading.admissions import LocalAdmission, find_admissions
 from decentra.runs.reading.folder_reader import open_peer_folder, open_run_folder
 from decentra.runs.reading.reader import History, HostReader, RunReader, open_reader
 from decentra.runs.run_dir import LOG_FILE, RunDir
-
-if TYPE_CHECKING:  # hivemind loads slowly, and is not installed on every platform
-    from decentra.runs.reading.peer_reader import PeerReader
+lazy from decentra.runs.reading.peer_reader import PeerReader, open_peer_reader
 
 
 class HostOrPeers(AsyncExitStack):
@@ -87,8 +82,6 @@ class HostOrPeers(AsyncExitStack):
         return self._host
 
     async def _connect_to_peers(self, admissions: Sequence[LocalAdmission]) -> PeerReader:
-        from decentra.runs.reading.peer_reader import open_peer_reader
-
         if self._peers is None:
             self._peers = await self.enter_async_context(open_peer_reader(self._invite, admissions))
         else:

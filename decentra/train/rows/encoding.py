@@ -15,6 +15,8 @@ from itertools import islice, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+lazy from tokenizers import Encoding
+
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.data.chats import ChatMessage, UnusableRow
 from decentra.data.normalize import DataRow
@@ -29,7 +31,6 @@ from decentra.train.rows.rendering import (
 )
 
 if TYPE_CHECKING:
-    from tokenizers import Encoding
     from transformers import PreTrainedTokenizerBase
 
 IGNORED_LABEL = -100  # The default `ignore_index` of PyTorch's cross-entropy loss.

@@ -1,22 +1,18 @@
 """Utilities for inspecting tokenized datasets, such as those returned by `Run.prepare_rows`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+lazy from datasets import Dataset
+lazy from transformers import PreTrainedTokenizerBase
 
 from decentra.models.hf.tokenizer import decode
 from decentra.train.rows.encoding import IGNORED_LABEL
 from decentra.train.rows.rendering import common_prefix_length
 from decentra.train.rows.token_files import releasing_pages
-
-if TYPE_CHECKING:
-    from datasets import Dataset
-    from transformers import PreTrainedTokenizerBase
 
 
 def is_prepared(rows: Dataset) -> bool:

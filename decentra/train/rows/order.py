@@ -11,22 +11,19 @@ skipped in the current epoch.
 Shapes: R rows.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
+lazy import pyarrow.compute
+lazy from datasets import Dataset
 
 from decentra.ids import compute_digest
 from decentra.train.rows.token_files import releasing_pages
-
-if TYPE_CHECKING:
-    from datasets import Dataset
 
 BATCH_ROWS = 256  # Reading a selection of rows takes about 1 kB per row of a batch.
 
@@ -47,8 +44,6 @@ def read_column(rows: Dataset, name: str) -> NDArray[Any]:
 
 def hash_rows(rows: Dataset) -> str:
     """Returns a hash of all columns of a prepared dataset, in the order of its rows."""
-    import pyarrow.compute
-
     digest = blake3()
     for batch in releasing_pages(rows.with_format("arrow").iter(BATCH_ROWS)):
         for column in batch.combine_chunks().columns:

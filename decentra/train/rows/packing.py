@@ -11,6 +11,9 @@ This module performs no I/O.
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, groupby
 
+lazy from datasets import Dataset
+lazy from trl import pack_dataset
+
 from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
 
 # Best-fit packing buffers enough tokens for this many full sequences. A larger buffer would pack
@@ -129,9 +132,6 @@ def _make_windows(tokens: list[int], length: int) -> Iterator[TokenSequence]:
 
 
 def _pack_best_fit(sequences: Iterable[TokenSequence], length: int) -> Iterator[TokenSequence]:
-    from datasets import Dataset
-    from trl import pack_dataset
-
     max_tokens = PACKED_ROWS_PER_BATCH * length
     for batch in make_batches(sequences, lambda row: len(row["input_ids"]), max_tokens):
         rows = Dataset.from_list(batch).select_columns(["input_ids", "labels"])

@@ -27,6 +27,8 @@ from uuid import uuid4
 
 import numpy as np
 from numpy.typing import NDArray
+lazy import pyarrow as pa
+lazy from datasets import Dataset, concatenate_datasets
 
 from decentra.config import ColumnMap
 from decentra.config.peer import EarlierData
@@ -346,8 +348,6 @@ def _pack_by_key(
     pieces: Any, indices_P: NDArray[np.intp], encoder: RowEncoder, folder: Path
 ) -> Any:
     """Packs some pieces in key order, so that the result does not depend on the file order."""
-    from datasets import concatenate_datasets
-
     is_packed_P = read_column(pieces, "is_packed")[indices_P]
     if not is_packed_P.any():
         return pieces.select(indices_P)
@@ -367,9 +367,6 @@ def _pack_by_key(
 
 def store_sequences(sequences: Iterable[TokenSequence], folder: Path) -> Any:
     """Stores sequences in a memory-mapped `datasets.Dataset`. Duplicates share the same `key`."""
-    import pyarrow as pa
-    from datasets import Dataset
-
     integers = pa.list_(pa.int32())
     schema = pa.schema(
         {
