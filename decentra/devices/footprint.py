@@ -10,6 +10,7 @@ from typing import Literal
 
 from decentra.config import Manifest, ModelSize
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS
+from decentra.models.head_loss import CPU_CHUNK_LOGITS, DEVICE_CHUNK_LOGITS
 from decentra.models.muon import CPU_BATCH_ELEMENTS, DEVICE_BATCH_ELEMENTS
 from decentra.runtime.units import format_gib
 
@@ -38,6 +39,8 @@ LARGEST_MATRIX_FRACTION = 1 / 3  # Fraction of a layer's weights, given three ma
 # Bytes per activation that autograd keeps under 16-bit autocast, where norms and routers also save
 # fp32 tensors. Measured with `saved_tensors_hooks`: 2.2 for LoRA, 2.6 for Llama, 3.4 for Qwen3-MoE.
 AUTOCAST_ACTIVATION_BYTES = 3.5
+COMPILED_ACTIVATION_BYTES = 2.2  # Measured likewise: 1.5 for Llama, 1.9 for Qwen3-MoE.
+KEPT_LOGIT_BYTES = 4.0  # The compiled loss has the logits and their gradient in 16 bits.
 HEAP_FACTOR = 1.5  # Overhead from CPU heap fragmentation caused by activations.
 
 Place = Literal["device", "host", "disk"]
@@ -61,6 +64,7 @@ class Workload:
         num_local_ranks: Number of ranks that share this machine's CPU memory.
         scores_per_token: Number of attention scores stored per head and token. This is the
             sequence length, or 0 with flash attention.
+        is_compiled: Whether the blocks and the pretraining loss are compiled.
     """
 
     num_experts: int
@@ -73,6 +77,12 @@ class Workload:
     is_replicated: bool = False
     num_local_ranks: int = 1
     scores_per_token: int = 0
+    is_compiled: bool = False
+
+    @property
+    def keeps_logits(self) -> bool:
+        """Whether the pretraining loss stores a micro-batch's logits instead of chunking them."""
+        return self.is_compiled and self.has_accelerator and not self.is_checkpointed
 
 
 @dataclass(frozen=True)
@@ -113,18 +123,44 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
         values_per_token = size.num_layers * size.layer_activations
     value_bytes = FLOAT_BYTES * HEAP_FACTOR
     if workload.has_accelerator:
-        value_bytes = 2.0 if workload.is_checkpointed else AUTOCAST_ACTIVATION_BYTES
-    num_logits = workload.step_tokens * size.vocab_size
-    if not manifest.has_pretraining_loss:
-        tile_tokens = min(workload.step_tokens, SFT_TILE_TOKENS)
-        tile_vocab = min(size.vocab_size, SFT_TILE_VOCAB)
-        num_logits = tile_tokens * tile_vocab
+        kept_bytes = (
+            COMPILED_ACTIVATION_BYTES if workload.is_compiled else AUTOCAST_ACTIVATION_BYTES
+        )
+        value_bytes = 2.0 if workload.is_checkpointed else kept_bytes
     layers_bytes = workload.step_tokens * value_bytes * values_per_token
-    logits_bytes = FLOAT_BYTES * LOGITS_COPIES * num_logits
     num_scores = workload.step_tokens * size.num_heads * workload.scores_per_token
     num_kept_layers = 1 if workload.is_checkpointed else size.num_layers
     scores_bytes = FLOAT_BYTES * (num_kept_layers + SCORES_COPIES) * num_scores
-    return layers_bytes + logits_bytes + scores_bytes
+    return layers_bytes + _logits_bytes(manifest, workload) + scores_bytes
+
+
+def _logits_bytes(manifest: Manifest, workload: Workload) -> float:
+    vocab_size = manifest.model.size.vocab_size
+    num_logits = workload.step_tokens * vocab_size
+    if not manifest.has_pretraining_loss:
+        num_logits = min(workload.step_tokens, SFT_TILE_TOKENS) * min(vocab_size, SFT_TILE_VOCAB)
+        return FLOAT_BYTES * LOGITS_COPIES * num_logits
+    max_logits = DEVICE_CHUNK_LOGITS if workload.has_accelerator else CPU_CHUNK_LOGITS
+    chunk_bytes = FLOAT_BYTES * LOGITS_COPIES * min(num_logits, max_logits)  # also in evaluation
+    if not workload.keeps_logits:
+        return chunk_bytes
+    num_exits = 2 if manifest.model.early_exits else 1
+    return max(chunk_bytes, KEPT_LOGIT_BYTES * num_exits * num_logits)
+
+
+def _working_copy_bytes(manifest: Manifest, workload: Workload) -> float:
+    """Returns the size of the copies of trained weights that a step multiplies with.
+
+    Experts are stacked in the compute dtype, and autocast converts the other weights.
+    """
+    size = manifest.model.size
+    share = 1 if manifest.is_adapter else workload.num_experts / manifest.model.num_experts
+    num_experts_weights = share * size.trainable_experts
+    if workload.is_checkpointed:
+        num_experts_weights /= size.num_layers
+    if not workload.has_accelerator:
+        return FLOAT_BYTES * num_experts_weights
+    return 2.0 * (num_experts_weights + size.trainable_dense)
 
 
 def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
@@ -166,6 +202,7 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
         trainer_bytes += dense_bytes / (1 if is_packed else workload.num_shards)
     matrix_bytes = _unpacked_matrix_bytes(manifest, workload)
     step_bytes = activation_bytes(manifest, workload) + matrix_bytes
+    step_bytes += _working_copy_bytes(manifest, workload)
     muon_bytes = _muon_step_bytes(manifest, workload)  # The activations have been freed by then.
     trainer_bytes += max(step_bytes, QUANTIZING_COPIES * matrix_bytes, muon_bytes)
 

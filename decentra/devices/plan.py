@@ -86,6 +86,7 @@ class PlanRequest:
         batch_size: Number of examples per rank and step.
         length: Maximum sequence length in tokens.
         is_checkpointed: Whether to use activation checkpointing.
+        is_compiled: Whether to use `torch.compile`. By default, only pretraining on CUDA does.
         num_ranks: Total number of ranks across all nodes. Defaults to one per device.
         num_local_ranks: Number of ranks on this machine. Defaults to one per accelerator, or to
             `num_ranks` without accelerators.
@@ -100,6 +101,7 @@ class PlanRequest:
     batch_size: int | None = None
     length: int | None = None
     is_checkpointed: bool | None = None
+    is_compiled: bool | None = None
     num_ranks: int | None = None
     num_local_ranks: int | None = None
     strategy: Strategy | None = None
@@ -380,6 +382,11 @@ def choose_precision(accelerators: Sequence[Accelerator]) -> Precision:
     return "bf16" if all(accelerator.has_bf16 for accelerator in accelerators) else "fp16"
 
 
+def compiles_by_default(manifest: Manifest, devices: Sequence[str]) -> bool:
+    """Returns whether a peer compiles. A typical fine-tuning run is too short to repay the time."""
+    return manifest.has_pretraining_loss and devices[0].startswith("cuda")
+
+
 # ---------------------------------------------------------------- candidate plans
 
 
@@ -393,14 +400,16 @@ def _candidates(
     num_ranks = request.num_ranks or max(1, len(accelerators))
     num_experts = manifest.experts_per_peer if request.num_experts is None else request.num_experts
     has_fused_attention = all(accelerator.has_fused_attention for accelerator in accelerators)
+    devices = tuple(accelerator.device for accelerator in accelerators) or ("cpu",)
+    is_compiled = request.is_compiled
     full_workload = Workload(
         num_experts,
         batch_size * length,
         has_accelerator=bool(accelerators),
         num_local_ranks=request.num_local_ranks or len(accelerators) or num_ranks,
         scores_per_token=0 if has_fused_attention else length,
+        is_compiled=compiles_by_default(manifest, devices) if is_compiled is None else is_compiled,
     )
-    devices = tuple(accelerator.device for accelerator in accelerators) or ("cpu",)
     batches = _batches(batch_size, length, request.is_checkpointed)
 
     for place, strategy, bits in _layouts(manifest, request, num_ranks, accelerators):

@@ -369,17 +369,18 @@ class TrainerProxy:
             self.has_changes.set()
         if has_new_total:
             self._on_steps()
+        if report.num_steps:  # A periodic report of the same step may have had older counts.
+            self._routed_tokens = report.expert_tokens
+            self.totals = replace(self.totals, expert_tokens=self._trained_expert_tokens(report))
         if report.num_steps == self.totals.num_steps:
             return
         self._throughput.update(report.num_tokens)
-        self._routed_tokens = report.expert_tokens
         self.totals = replace(
             self.totals,
             num_steps=report.num_steps,
             num_tokens=report.num_tokens,
             tokens_per_s=self._throughput.tokens_per_s,
             loss=_if_finite(report.loss),
-            expert_tokens=self._trained_expert_tokens(report),
         )
         self._on_steps()
 

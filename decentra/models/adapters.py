@@ -39,11 +39,11 @@ from decentra.models.hf.adapter_loading import check_tensors_fit
 from decentra.models.hf.architecture import adapter_targets
 from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.moe.experts import (
-    ProjectionStack,
     fused_modules,
     projection_names,
     projection_stacks,
 )
+from decentra.models.moe.layers import ProjectionStack
 from decentra.models.new_adapter import draw_lora_a
 from decentra.models.size import find_unsplittable_reason
 lazy from decentra.models.hf.types import Model

@@ -23,13 +23,13 @@ from decentra.models.hf import transformers_internals
 from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.hf.portable import write_portable
 from decentra.models.moe.experts import (
-    Projection,
     fused_modules,
     fused_tensors,
     named_projections,
     separate_experts,
 )
 from decentra.models.moe.frozen import FrozenStorage
+from decentra.models.moe.layers import Projection
 
 EXACT = FrozenStorage(bits=32)  # stores frozen experts in full precision
 CPU = torch.device("cpu")

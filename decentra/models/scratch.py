@@ -1,6 +1,6 @@
 """Default configuration, weight initialisation and loss for training a model from scratch.
 
-Shapes: B batch, T tokens, V vocabulary, D hidden, N = B * T.
+Shapes: B batch, T tokens, D hidden.
 """
 
 import difflib
@@ -19,6 +19,7 @@ from decentra.deltas.fragments.tensor_kinds import is_hidden_matrix, is_router
 from decentra.errors import ConfigError
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes
+from decentra.models.head_loss import IGNORE_INDEX, HeadLoss
 from decentra.models.hf import transformers_internals
 from decentra.models.hf.meta_model import build_meta_model, check_is_causal_lm, config_from_bytes
 from decentra.models.moe import routers
@@ -47,7 +48,6 @@ HIDDEN_SCALE = 0.5
 EMBEDDING_STD_DIVISOR = 128  # untied embeddings use std = sqrt(D) / EMBEDDING_STD_DIVISOR
 EARLY_EXIT_WEIGHT = 0.5
 Z_LOSS_WEIGHT = 0.001
-IGNORE_INDEX = -100  # the label that `cross_entropy` ignores
 
 
 def make_config(values: Mapping[str, Any]) -> PreTrainedConfig:
@@ -172,6 +172,7 @@ def training_loss(
     *,
     has_early_exits: bool = False,
     router_aux_loss_coef: float | None = None,
+    head_loss: HeadLoss | None = None,
 ) -> TrainingLoss:
     """Computes the next-token loss and the total loss, which adds weighted auxiliary losses.
 
@@ -184,29 +185,27 @@ def training_loss(
         has_early_exits: Whether to add the early-exit loss.
         router_aux_loss_coef: The load-balancing loss coefficient. Defaults to the value from
             `routers.balancing_weight`.
+        head_loss: The model's `HeadLoss`. Creating one costs a forward pass on a single token.
     """
     unwrapped = cast("PreTrainedModel", getattr(model, "module", model))
     config = unwrapped.config.get_text_config()
     if router_aux_loss_coef is None:
         router_aux_loss_coef = routers.balancing_weight(config)
+    head_loss = head_loss or HeadLoss(unwrapped)
     inputs = dict(batch)
-    targets_N = F.pad(inputs.pop("labels")[:, 1:], (0, 1), value=IGNORE_INDEX).flatten()
+    targets_BT = F.pad(inputs.pop("labels")[:, 1:], (0, 1), value=IGNORE_INDEX)
+    head_loss.prepare()  # its forward pass must not be recorded
     exits_early = has_early_exits and config.num_hidden_layers > 1
     early_exit = _early_exit(unwrapped) if exits_early else nullcontext()
     with early_exit, routers.record_routing(unwrapped) as calls:
-        output = model(**inputs, use_cache=False)
+        cross_entropy, *early_losses = head_loss(model, inputs, targets_BT)
 
-    # Compute the loss in fp32 even under autocast, because bf16 is too coarse to compare losses.
-    logits = output.logits.float().flatten(0, 1)
-    last_NV, *early_exits = logits.split(len(targets_N))
-    cross_entropy = F.cross_entropy(last_NV, targets_N)
     total = cross_entropy
-    for early_NV in early_exits:
-        total = total + EARLY_EXIT_WEIGHT * F.cross_entropy(early_NV, targets_N)
+    for early_loss in early_losses:
+        total = total + EARLY_EXIT_WEIGHT * early_loss
     if calls:
-        balancing_loss = routers.balancing_loss(calls, inputs.get("attention_mask"))
-        total = total + router_aux_loss_coef * balancing_loss
-        total = total + Z_LOSS_WEIGHT * routers.z_loss(calls)
+        losses = routers.router_losses(calls, inputs.get("attention_mask"), head_loss.compiler)
+        total = total + router_aux_loss_coef * losses.balancing + Z_LOSS_WEIGHT * losses.z
     return TrainingLoss(total, cross_entropy)
 
 

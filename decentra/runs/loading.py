@@ -27,7 +27,7 @@ from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS
 from decentra.devices.footprint import Workload, peer_memory
 from decentra.devices.forecast import describe_writes, forecast_resources
 from decentra.devices.inference_plan import plan_inference
-from decentra.devices.plan import DevicePlan, PlanRequest, Precision
+from decentra.devices.plan import DevicePlan, PlanRequest, Precision, compiles_by_default
 from decentra.devices.survey import plan_job, plan_local_device, read_machine
 from decentra.errors import ConfigError, IntegrityError, OutOfMemory
 from decentra.hub.files import TensorFiles
@@ -57,7 +57,7 @@ from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.scratch import draw_weights
 from decentra.models.size import find_unsplittable_reason, measure_model_size
 from decentra.runs.size_check import max_adapter_parameters
-from decentra.runtime import activity, devices, job
+from decentra.runtime import activity, devices, job, triton
 from decentra.runtime.units import format_bytes, format_gib
 lazy from decentra.models.hf.types import Model
 
@@ -77,12 +77,21 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
     """
     job.normalise_environment()
     request = replace(request, fallback=job.fallback())
+    missing_tools = triton.missing_build_tools() if request.is_compiled is None else []
+    if missing_tools:
+        request = replace(request, is_compiled=False)
     if job.num_ranks() > 1:
         plan = plan_job(manifest, request)
     else:
         plan = plan_local_device(manifest, replace(request, num_ranks=1))
     devices.disable_unsupported_p2p(plan.device)
     devices.limit_memory_under_wsl(plan.device)
+    if missing_tools and compiles_by_default(manifest, plan.devices):
+        reason = (
+            f"training runs uncompiled and slower, because torch.compile needs "
+            f"{' and '.join(missing_tools)}; on Ubuntu: sudo apt install gcc python3-dev"
+        )
+        plan = replace(plan, reasons=(*plan.reasons, reason))
     if request.strategy and plan.num_ranks == 1:
         warnings.warn(
             f"--strategy {request.strategy} is ignored: there is only one rank", stacklevel=2

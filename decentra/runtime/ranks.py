@@ -82,12 +82,19 @@ class Ranks:
 
     def minimum(self, values: Sequence[int]) -> list[int]:
         """Returns the element-wise minimum of `values` across all ranks."""
+        return self._all_reduce(values, dist.ReduceOp.MIN)
+
+    def total(self, values: Sequence[int]) -> list[int]:
+        """Returns the element-wise sum of `values` across all ranks."""
+        return self._all_reduce(values, dist.ReduceOp.SUM)
+
+    def _all_reduce(self, values: Sequence[int], operation: dist.ReduceOp.RedOpType) -> list[int]:
         if self.group is None:
             return list(values)
-        minima = torch.tensor(values, dtype=torch.int64)
+        results = torch.tensor(values, dtype=torch.int64)
         with _map_lost_rank_errors():
-            dist.all_reduce(minima, dist.ReduceOp.MIN, self.group)
-        return minima.tolist()
+            dist.all_reduce(results, operation, self.group)
+        return results.tolist()
 
     def maximum(self, values: Sequence[int]) -> list[int]:
         """Returns the element-wise maximum of `values` across all ranks."""

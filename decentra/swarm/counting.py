@@ -27,13 +27,21 @@ class TokenCounter:
     The hook holds no references to other objects, because it may be copied along with the model.
 
     Attributes:
-        num_tokens: The count since it was last reset.
         was_called: Whether the model has been called since this flag was last cleared.
     """
 
     def __init__(self) -> None:
-        self.num_tokens = 0
+        self._count: int | Tensor = 0
         self.was_called = False
+
+    @property
+    def num_tokens(self) -> int:
+        """The count since the last `reset`."""
+        return int(self._count)
+
+    def reset(self) -> None:
+        """Sets the count to zero."""
+        self._count = 0
 
     def __call__(self, _model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self.was_called = True
@@ -43,7 +51,7 @@ class TokenCounter:
         batch = {**positional_batch, **kwargs}
         for value in (batch.get("input_ids"), *args, *batch.values()):
             if isinstance(value, Tensor) and value.ndim:
-                self.num_tokens += _count_tokens(value, batch.get("attention_mask"))
+                self._count = self._count + _count_tokens(value, batch.get("attention_mask"))
                 return
 
 
@@ -55,11 +63,14 @@ def get_length(items: object) -> int | None:
         return None
 
 
-def _count_tokens(inputs: Tensor, mask: object) -> int:
+def _count_tokens(inputs: Tensor, mask: object) -> int | Tensor:
     if inputs.is_floating_point():
         return len(inputs)
     if isinstance(mask, Tensor) and mask.shape == inputs.shape:
-        return int(mask.count_nonzero())
+        # Reading the count would break a compiled graph. Uncompiled, it is cheapest to read it now,
+        # before the device has the step's work in its queue.
+        count = mask.count_nonzero()
+        return count if torch.compiler.is_compiling() else int(count)
     return inputs.numel()
 
 
@@ -93,11 +104,11 @@ class StepCounter:
         self.num_steps += 1
         self.num_skipped_steps = 0
         self.num_tokens += int(num_tokens)
-        self.hook.num_tokens = 0
+        self.hook.reset()
 
     def skip_step(self) -> None:
         """Counts an overflowed step, and discards its token count."""
-        self.hook.num_tokens = 0
+        self.hook.reset()
         self.num_skipped_steps += 1
         self.num_overflows += 1
 

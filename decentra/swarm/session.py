@@ -68,7 +68,8 @@ class SidecarSession:
     Args:
         model: The trainer's model.
         channel: The channel to the sidecar. It must not be open yet.
-        make_report: A function that returns a report with the trainer's current totals.
+        make_report: A function that returns a report with the trainer's current totals. Its
+            argument is True for a periodic report, whose routed tokens may lag.
 
     Attributes:
         seed: The peer's shuffling seed. Set when training starts.
@@ -93,7 +94,7 @@ class SidecarSession:
         self,
         model: TrainerModel,
         channel: SidecarChannel,
-        make_report: Callable[[], messages.StepReport],
+        make_report: Callable[[bool], messages.StepReport],
     ) -> None:
         self.channel = channel
         self.seed = 0
@@ -165,7 +166,7 @@ class SidecarSession:
             self._send_spare_memory()
         if now > self._state.reported_at + REPORT_INTERVAL_S:
             self._state.reported_at = now
-            self._send_report()
+            self.channel.send(self._make_report(True))
         self.wait_for_step(num_steps)
 
     def wait_for_step(self, num_steps: int) -> None:
@@ -250,6 +251,8 @@ class SidecarSession:
     # Receiving.
 
     def _serve(self, event: messages.TrainerEvent) -> None:
+        if isinstance(event, messages.TransferRequest):
+            self._model.wait_for_device()  # the work in its queue belongs to the step
         with self.time_breakdown.measure("updates_s"):
             self._dispatch(event)
             self._wait()
@@ -333,7 +336,7 @@ class SidecarSession:
         self._state = _SessionState()
         self.channel.open()
         model = self._model
-        hello = messages.TrainerHello(model.describe(), self._make_report(), model.packed_bits)
+        hello = messages.TrainerHello(model.describe(), self._make_report(False), model.packed_bits)
         self.channel.send(hello)
 
     def _attach(self, layout: messages.RunLayout) -> None:
@@ -381,11 +384,11 @@ class SidecarSession:
         self.channel.send(completion)
 
     def _send_reply(self, number: int) -> None:
-        self.channel.send(messages.RequestServed(number, self._make_report()))
+        self.channel.send(messages.RequestServed(number, self._make_report(False)))
 
     def _send_spare_memory(self) -> None:
         num_bytes = spare_memory_bytes() if self._model.is_on_cpu else None
         self.channel.send(messages.SpareMemory(num_bytes))
 
     def _send_report(self) -> None:
-        self.channel.send(self._make_report())
+        self.channel.send(self._make_report(False))

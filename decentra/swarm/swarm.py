@@ -682,7 +682,7 @@ class Swarm:
         with activity.step("leaving the run"):
             self._session.close(timeout_s)
 
-    def _make_report(self) -> StepReport:
+    def _make_report(self, is_periodic: bool) -> StepReport:
         cursor = self._session.cursor
         return StepReport(
             num_steps=self._counter.num_steps,

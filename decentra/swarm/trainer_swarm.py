@@ -10,10 +10,12 @@ from typing import Any
 
 from decentra.config.prompt_format import PromptFormat
 from decentra.errors import DecentraError
+from decentra.ipc.messages import StepReport
 from decentra.monitoring.progress_bar import format_bar
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
+from decentra.swarm.routed_tokens import RoutedTokens
 from decentra.swarm.swarm import Swarm
 from decentra.swarm.time_breakdown import TimeBreakdown
 
@@ -34,6 +36,7 @@ class TrainerSwarm(Swarm):
             uploads nothing, which is useful for testing a machine.
         max_held_experts: The maximum number of experts that this peer trains, including any that it
             takes over from other peers. Default: no limit.
+        routed_tokens: Counts the tokens of each expert. Default: all tokens count for every expert.
         **options: Keyword arguments for `Swarm`.
 
     Attributes:
@@ -50,6 +53,7 @@ class TrainerSwarm(Swarm):
         prompt_format: PromptFormat | None = None,
         wait_for_others: bool = True,
         max_held_experts: int | None = None,
+        routed_tokens: RoutedTokens | None = None,
         **options: Any,
     ) -> None:
         super().__init__(*args, **options)
@@ -61,6 +65,7 @@ class TrainerSwarm(Swarm):
         self._plan.passes_per_epoch = passes_per_epoch
         self._plan.waits_for_others = wait_for_others
         self._max_held_experts = max_held_experts
+        self._routed_tokens = routed_tokens
 
     @property
     def has_last_weights(self) -> bool:
@@ -156,3 +161,8 @@ class TrainerSwarm(Swarm):
         """
         self._checks.applied_offset = None
         self._checks.has_warned_of_end |= self.is_over
+
+    def _make_report(self, is_periodic: bool) -> StepReport:
+        if self._routed_tokens is not None:
+            self._routed_tokens.report(self.peer_metrics, self.num_steps, may_lag=is_periodic)
+        return super()._make_report(is_periodic)

@@ -352,6 +352,7 @@ class Run:
             batch_size=arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE),
             length=length or self.manifest.max_length,
             is_checkpointed=self._required_checkpointing(overrides),
+            is_compiled=overrides.get("torch_compile"),
             strategy=strategy,
             is_standalone=not self.invite,
         )

@@ -5,13 +5,13 @@ peers and reported by the host. This leads to three differences: the data is an 
 starts at the peer's current position, the learning rate follows the run's progress, and training
 stops when the run ends.
 
-A row is one training example.
+A row is one training example. ARCHITECTURE.md lists the order of a step.
 """
 
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,10 @@ lazy from datasets import Dataset
 from decentra.config.prompt_format import PromptFormat
 from decentra.devices.plan import DevicePlan
 from decentra.errors import ConfigError
+from decentra.models.compiled_blocks import compile_blocks
+from decentra.models.compiler import EAGER, Compiler
+from decentra.models.head_loss import HeadLoss
+from decentra.models.hf.attention import skip_padding_mask
 from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.moe import routers
 from decentra.models.moe.experts import unfreeze_experts
@@ -35,9 +39,9 @@ from decentra.runs.sft_arguments import needs_output_dir
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.runtime.units import pluralise
+from decentra.swarm.routed_tokens import RoutedTokens
 from decentra.swarm.trainer_swarm import TrainerSwarm
 from decentra.train.evaluation import RecipeSwarmCallback
-from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.optimizer_state import OptimizerStateCallback
 from decentra.train.replay import Replay, ReplayCallback
 from decentra.train.rows.encoding import IGNORED_LABEL
@@ -73,6 +77,7 @@ class SwarmTrainer(SFTTrainer):
         steps_per_epoch: The number of optimizer steps per epoch, or None for a stream.
         first_step: In standalone training, the number of steps completed by earlier processes.
             The trainer makes `max_steps` additional steps.
+        compiler: Compiles the blocks and the loss, if the plan or `args.torch_compile` says so.
         replay: The regulariser against forgetting, or None unless the run sets `inner.replay`.
         swarm_callback: The callback that joins the run, or None in standalone training.
 
@@ -89,6 +94,7 @@ class SwarmTrainer(SFTTrainer):
     eval_dataset: Any
     lr_scheduler: ProgressScheduler
     current_gradient_accumulation_steps: Any
+    loss_is_scaled_for_ga: Any = False  # each loss is a mean over its micro-batch
 
     _has_non_finite_loss: Tensor | bool = False  # a tensor, so that a step needs no device sync
 
@@ -110,10 +116,10 @@ class SwarmTrainer(SFTTrainer):
         **arguments: Any,
     ) -> None:
         args = arguments["args"]
+        self.compiler = _take_over_compilation(args, plan)
         chosen_weight = args.router_aux_loss_coef
-        self._balances_layers = not run.manifest.is_adapter and routers.has_routers(
-            arguments["model"]
-        )
+        has_routers = routers.has_routers(arguments["model"])
+        self._balances_layers = has_routers and not run.manifest.is_adapter
         if self._balances_layers:
             args.router_aux_loss_coef = 0.0  # disables TRL's version, which pools all layers
         super().__init__(**arguments)
@@ -129,75 +135,87 @@ class SwarmTrainer(SFTTrainer):
         self.first_step = 0
         self.prompt_format = prompt_format
         self.earlier_sets = earlier_sets or {}
-        # `SFTConfig` can only express micro-batches of equal size, so `Run.arguments` may have set
-        # a smaller size than fits.
-        requested_size = self.args.per_device_train_batch_size
-        self._max_micro_batch_size = requested_size
-        if plan is not None and requested_size == plan.even_micro_batch_size:
-            self._max_micro_batch_size = plan.micro_batch_size
-        self._set_batch_size(requested_size * self.args.gradient_accumulation_steps)
         self._reject_unused_arguments()
         _check_same_rows(self.train_dataset, [self.eval_dataset, *self.earlier_sets.values()])
+        self._prepare_model()
+        passes_per_epoch = self._plan_steps(is_peer=swarm_options is not None)
+        self.replay = self._make_replay(run) if self.manifest.inner.replay else None
+
+        # A new adapter has its initial weights before the peer joins. A trained one has to be
+        # downloaded, so a peer that first joins in a later round samples from that round's weights.
+        if self.manifest.model.has_new_adapter:
+            self._add_replay_callback()
+        # This peer's own step limit. The peer finishes the round in which it reaches the limit.
+        self._local_steps = math.inf
+        self.swarm_callback: RecipeSwarmCallback | None = None
+        if swarm_options is not None:
+            self._add_swarm_callbacks(run, {"passes_per_epoch": passes_per_epoch, **swarm_options})
+        if not self.manifest.model.has_new_adapter:
+            self._add_replay_callback()
+
+    def _prepare_model(self) -> None:
         _train_in_fp32(self.model)
         if self.args.world_size > 1 and not self.manifest.is_adapter:
             # DDP and FSDP2 are set up before this peer's experts are assigned, so every expert must
             # be trainable at that point.
             unfreeze_experts(self.model)
+        if self.compiler is not EAGER:
+            compile_blocks(self.model, self.compiler)
 
-        if swarm_options is not None:
+    def _plan_steps(self, *, is_peer: bool) -> float:
+        """Sets the sizes of a step and of an epoch, and returns the passes over the rows in one."""
+        # `SFTConfig` can only express micro-batches of equal size, so `Run.arguments` may have set
+        # a smaller size than fits.
+        requested_size = self.args.per_device_train_batch_size
+        self._max_micro_batch_size = requested_size
+        if self.plan is not None and requested_size == self.plan.even_micro_batch_size:
+            self._max_micro_batch_size = self.plan.micro_batch_size
+        self._set_batch_size(requested_size * self.args.gradient_accumulation_steps)
+        if is_peer:
             self._warn_step_size_mismatch()
-        self.steps_per_epoch = None
+        self.steps_per_epoch: int | None = None
+        if self.stream is not None:
+            return 1.0
+
         passes_per_epoch = 1.0
-        if stream is None:
-            step_size = self.step_size_for(len(self.train_dataset))
-            num_steps = math.ceil(len(self.train_dataset) / self.rows_per_step)
-            if swarm_options is not None and self.manifest.is_sync:
-                passes_per_epoch = self.report_repeats("this peer", len(self.train_dataset))
-                step_size = step_size.fit_to_rounds(self.manifest.stop)
-                self._apply_step_size(step_size)
-                num_steps = step_size.steps_per_epoch
-            self.steps_per_epoch = step_size.steps_per_epoch
-            if self.args.max_steps < 0:  # the Trainer cannot count the epochs of an endless stream
-                self.args.max_steps = math.ceil(self.args.num_train_epochs * num_steps)
+        step_size = self.step_size_for(len(self.train_dataset))
+        num_steps = math.ceil(len(self.train_dataset) / self.rows_per_step)
+        if is_peer and self.manifest.is_sync:
+            passes_per_epoch = self.report_repeats("this peer", len(self.train_dataset))
+            step_size = step_size.fit_to_rounds(self.manifest.stop)
+            self._apply_step_size(step_size)
+            num_steps = step_size.steps_per_epoch
+        self.steps_per_epoch = step_size.steps_per_epoch
+        if self.args.max_steps < 0:  # the Trainer cannot count the epochs of an endless stream
+            self.args.max_steps = math.ceil(self.args.num_train_epochs * num_steps)
+        return passes_per_epoch
 
-        self.replay = None
-        if self.manifest.inner.replay:
-            encoder = run.row_encoder({"max_length": self.args.max_length})
-            state_dir = run_state_dir(self.manifest.run_id())
-            folder = state_dir / f"replay-{plan.workload.bits}-bits" if plan else None
-            self.replay = Replay(self.model, encoder, self.manifest.seed, folder)
-        # A new adapter has its initial weights before the peer joins. A trained one has to be
-        # downloaded, so a peer that first joins in a later round samples from that round's weights.
-        if self.manifest.model.has_new_adapter:
-            self._add_replay_callback()
+    def _make_replay(self, run: Run) -> Replay:
+        encoder = run.row_encoder({"max_length": self.args.max_length})
+        state_dir = run_state_dir(self.manifest.run_id())
+        folder = state_dir / f"replay-{self.plan.workload.bits}-bits" if self.plan else None
+        return Replay(self.model, encoder, self.manifest.seed, folder)
 
-        # This peer's own step limit. The peer finishes the round in which it reaches the limit.
-        self._local_steps = math.inf
-        self.swarm_callback = None
-        if swarm_options is not None:
-            if self.manifest.is_sync:
-                self._local_steps = self.args.max_steps
-                self.args.max_steps = ENDLESS_STEPS
-            self.swarm_callback = RecipeSwarmCallback(
-                self,
-                run,
-                plan,
-                self.earlier_sets,
-                total_steps=None,
-                num_rows=None if stream else len(self.train_dataset),
-                steps_per_epoch=self.steps_per_epoch,
-                passes_per_epoch=passes_per_epoch,
-                prompt_format=prompt_format,
-                max_held_experts=None if plan is None else plan.max_held_experts,
-                **swarm_options,
-            )
-            self.add_callback(self.swarm_callback)
-            self.add_callback(OptimizerStateCallback(self.swarm_callback, self.manifest.run_id()))
-            if self.manifest.counts_routed_tokens:
-                reports = (self._report_expert_tokens, self._report_idle_experts)
-                self.add_callback(ExpertTokensCallback(*reports))
-        if not self.manifest.model.has_new_adapter:
-            self._add_replay_callback()
+    def _add_swarm_callbacks(self, run: Run, options: Mapping[str, Any]) -> None:
+        if self.manifest.is_sync:
+            self._local_steps = self.args.max_steps
+            self.args.max_steps = ENDLESS_STEPS
+        routed_tokens = RoutedTokens(self.model, self.args.world_size)
+        self.swarm_callback = RecipeSwarmCallback(
+            self,
+            run,
+            self.plan,
+            self.earlier_sets,
+            total_steps=None,
+            num_rows=None if self.stream else len(self.train_dataset),
+            steps_per_epoch=self.steps_per_epoch,
+            prompt_format=self.prompt_format,
+            max_held_experts=None if self.plan is None else self.plan.max_held_experts,
+            routed_tokens=routed_tokens if self.manifest.counts_routed_tokens else None,
+            **options,
+        )
+        self.add_callback(self.swarm_callback)
+        self.add_callback(OptimizerStateCallback(self.swarm_callback, self.manifest.run_id()))
 
     def _add_replay_callback(self) -> None:
         if self.replay is not None:
@@ -280,21 +298,18 @@ class SwarmTrainer(SFTTrainer):
                 inputs["labels"] = torch.full_like(inputs["labels"], IGNORED_LABEL)
             yield inputs
 
-    def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
-        """Returns a step's micro-batches and number of labels.
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> Any:
+        """Returns a step's micro-batches, and None for the `Trainer`'s count of their labels.
 
-        Each micro-batch is weighted by its labels, so that their gradients add up to the gradient
-        of the whole batch even if they differ in size.
+        Each micro-batch is instead weighted by its labels, which are counted on the CPU. Their
+        gradients then add up to the gradient of the whole batch, even if they differ in size.
         """
-        batches, num_labels = super().get_batch_samples(*args, **kwargs)
+        batches = list(islice(epoch_iterator, num_batches))
         counts = [int(batch["labels"][..., 1:].ne(IGNORED_LABEL).sum()) for batch in batches]
-        num_per_rank = float(sum(counts))
-        if batches and self.args.world_size > 1:
-            local_counts = torch.tensor(num_per_rank, device=self.args.device)
-            num_per_rank = float(self.accelerator.reduce(local_counts, "mean"))
+        (num_labels,) = Ranks.connect().total([sum(counts)]) if batches else [0]
         for batch, count in zip(batches, counts, strict=True):
-            batch[_LOSS_DIVISOR] = num_per_rank / count if count else math.inf
-        return batches, num_labels
+            batch[_LOSS_DIVISOR] = num_labels / self.args.world_size / count if count else math.inf
+        return batches, None
 
     def create_optimizer(self, model: nn.Module | None = None) -> Any:
         """Creates the run's inner optimizer, unless this peer's `sft.optim` names another."""
@@ -320,26 +335,21 @@ class SwarmTrainer(SFTTrainer):
         return_outputs: bool = False,
         num_items_in_batch: Any = None,
     ) -> Any:
-        """Returns the loss of a micro-batch. A filler's loss and gradient are zero."""
+        """Returns the mean loss of a micro-batch. A filler's loss and gradient are zero."""
         if not inputs.pop(_IS_FILLER, False):
-            return self._compute_loss(model, inputs, return_outputs, num_items_in_batch)
+            return self._compute_loss(model, inputs, return_outputs)
         inputs["labels"] = inputs["input_ids"]  # a mean over no labels would be NaN
-        return 0.0 * self._compute_loss(model, inputs, return_outputs, num_items_in_batch)
+        return 0.0 * self._compute_loss(model, inputs, return_outputs)
 
-    def _compute_loss(
-        self, model: nn.Module, inputs: Any, return_outputs: bool, num_items_in_batch: Any
-    ) -> Any:
+    def _compute_loss(self, model: nn.Module, inputs: Any, return_outputs: bool) -> Any:
         """Returns TRL's loss. If routers are trained, adds the load-balancing loss's gradient."""
-        compute = partial(super().compute_loss, model, inputs, return_outputs, num_items_in_batch)
+        compute = partial(super().compute_loss, model, inputs, return_outputs)
         if not (self._balances_layers and self._balancing_weight and self.model.training):
             return compute()
         with routers.record_routing(model) as calls:
             loss = compute()
-        weight = self._balancing_weight
-        if num_items_in_batch is not None:  # the Trainer then does not average over micro-batches
-            weight /= self.current_gradient_accumulation_steps
-        balancing_loss = routers.balancing_loss(calls, inputs.get("attention_mask"))
-        return loss + weight * (balancing_loss - balancing_loss.detach())
+        losses = routers.router_losses(calls, inputs.get("attention_mask"), self.compiler)
+        return loss + self._balancing_weight * (losses.balancing - losses.balancing.detach())
 
     def training_step(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Trains on a micro-batch, and returns its loss, or zero if the loss is not finite.
@@ -352,7 +362,8 @@ class SwarmTrainer(SFTTrainer):
         # The Trainer and TRL divide every loss that is a mean per micro-batch by this attribute.
         self.current_gradient_accumulation_steps = inputs.pop(_LOSS_DIVISOR)
         step = super().training_step
-        loss: Tensor = step(model, inputs, *args, **kwargs)  # type: ignore[no-untyped-call]
+        with skip_padding_mask(self.model, inputs.get("attention_mask")):
+            loss: Tensor = step(model, inputs, *args, **kwargs)  # type: ignore[no-untyped-call]
         self._has_non_finite_loss = ~loss.isfinite() | self._has_non_finite_loss
         return loss.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
 
@@ -415,14 +426,6 @@ class SwarmTrainer(SFTTrainer):
                 stacklevel=1,
             )
 
-    def _report_expert_tokens(self, num_tokens: dict[int, int]) -> None:
-        if self.swarm is not None:
-            self.swarm.peer_metrics.expert_tokens = num_tokens
-
-    def _report_idle_experts(self, num_idle: int) -> None:
-        if self.swarm is not None:
-            self.swarm.peer_metrics.update(num_idle_experts=num_idle)
-
     def _position(self, num_steps: int) -> tuple[int, float, float, float | None]:
         """Returns the arguments of `Schedule.factor`, after `num_steps` in this process."""
         swarm = self.swarm
@@ -469,18 +472,32 @@ class SwarmTrainer(SFTTrainer):
 class PretrainingTrainer(SwarmTrainer):
     """A trainer that adds the router z-loss and early exits. See `models.scratch.training_loss`."""
 
-    loss_is_scaled_for_ga: Any = False
     unused_arguments = (*SwarmTrainer.unused_arguments, "label_smoothing_factor", "loss_type")
 
-    def _compute_loss(self, model: nn.Module, inputs: Any, *_: Any, **__: Any) -> Tensor:
+    @cached_property
+    def _head_loss(self) -> HeadLoss:
+        keeps_logits = self.plan is None or self.plan.workload.keeps_logits
+        return HeadLoss(self.model, self.compiler, keeps_logits=keeps_logits)
+
+    def _compute_loss(self, model: nn.Module, inputs: Any, return_outputs: bool) -> Tensor:
         """Returns a loss with the value of the cross entropy and the gradient of the total loss."""
         total, cross_entropy = training_loss(
             model,
             inputs,
             has_early_exits=self.manifest.model.early_exits and self.model.training,
             router_aux_loss_coef=self._balancing_weight,
+            head_loss=self._head_loss,
         )
         return cross_entropy.detach() + (total - total.detach())
+
+
+def _take_over_compilation(args: SFTConfig, plan: DevicePlan | None) -> Compiler:
+    """Returns the compiler for the blocks, and keeps the `Trainer` from compiling the model."""
+    is_compiled = args.torch_compile or (plan is not None and plan.workload.is_compiled)
+    compiler = Compiler(args.torch_compile_backend or "inductor", args.torch_compile_mode)
+    args.torch_compile = False
+    args.torch_compile_backend = args.torch_compile_mode = None
+    return compiler if is_compiled else EAGER
 
 
 def _train_in_fp32(model: nn.Module) -> None:

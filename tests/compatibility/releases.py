@@ -27,15 +27,20 @@ def has_commit(commit: str) -> bool:
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
+def extract_package(commit: str, folder: Path) -> Path:
+    """Writes a commit's `decentra` package into a folder, and returns the folder."""
+    archive = subprocess.check_output(["git", "-C", REPOSITORY, "archive", commit, "decentra"])
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        files.extractall(folder, filter="data")
+    return folder
+
+
 class ReleaseCluster(LocalCluster):
     """A `LocalCluster` whose commands are those of a released commit."""
 
     def __init__(self, root: Path, commit: str, package_folder: Path) -> None:
         super().__init__(root)
-        self._package_folder = package_folder
-        archive = subprocess.check_output(["git", "-C", REPOSITORY, "archive", commit, "decentra"])
-        with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-            files.extractall(package_folder, filter="data")
+        self._package_folder = extract_package(commit, package_folder)
 
     def command(self, name: str, *args: str) -> Command:
         command = super().command(name, *args)

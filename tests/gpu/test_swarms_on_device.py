@@ -4,23 +4,16 @@ On the toy device all models are tiny.
 """
 
 import re
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import peft
 import pytest
 import torch
-import transformers
 
 import decentra
 from decentra.config import parse_settings
 from decentra.devices.survey import read_machine
-from decentra.models.adapters import add_adapters, make_lora_config
-from decentra.models.building import build_meta_model
-from decentra.models.moe.frozen import FrozenStorage
-from decentra.runs.loading import load_base
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.units import GIB
 from tests.gpu import device_loop, measured_command
@@ -174,35 +167,6 @@ def test_a_share_of_experts_takes_no_more_memory_than_announced(
 ) -> None:
     save_mixture(cluster.root / "base", **{} if is_tiny else MIXTURE_700M)
     finetune(cluster, device, bits=4, num_words=2 if is_tiny else 100)
-
-
-def tokens_per_s(model: Any, tokens_BT: torch.Tensor) -> float:
-    """Returns the speed of the fastest of three passes forward and backward."""
-    durations_s = []
-    for _ in range(3):
-        start_s = time.perf_counter()
-        loss = model(input_ids=tokens_BT, labels=tokens_BT, use_cache=False).loss
-        loss.backward()
-        torch.accelerator.synchronize()
-        durations_s.append(time.perf_counter() - start_s)
-        assert loss.isfinite()
-    return tokens_BT.numel() / min(durations_s)
-
-
-def test_speed_of_experts_beside_peft(
-    device: torch.device, half: torch.dtype, is_tiny: bool, tmp_path: Path
-) -> None:
-    save_mixture(tmp_path, **{} if is_tiny else MIXTURE_700M)
-    tokens_BT = torch.randint(256, (1, 8) if is_tiny else (4, 512)).to(device)
-    ours = load_base(tmp_path, FrozenStorage(16), device=device, dtype=half)
-    config = make_lora_config(build_meta_model(ours.config), rank=8)
-    add_adapters(ours, config)
-    print(f"\ndecentra, all experts: {tokens_per_s(ours, tokens_BT):.0f} tokens/s")
-    del ours
-
-    base = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, dtype=half)
-    theirs = peft.get_peft_model(base.to(device), config)
-    print(f"transformers with PEFT: {tokens_per_s(theirs, tokens_BT):.0f} tokens/s")
 
 
 # ---------------------------------------------------------------- from scratch

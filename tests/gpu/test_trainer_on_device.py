@@ -16,7 +16,7 @@ from decentra.models.evaluate import evaluate
 from decentra.models.generate import generate
 from decentra.models.moe.experts import named_projections
 from decentra.models.moe.frozen import FrozenStorage
-from decentra.models.moe.grouped import Stack, best_grouping
+from decentra.models.moe.grouped import Grouping, Loop, Stack, Tiles, best_grouping
 from decentra.models.moe.packing import pack_fragment
 from decentra.models.scratch import build_model, make_config
 from decentra.models.sharing.changes import NUM_COMPARED_VALUES, portable_sample
@@ -24,7 +24,8 @@ from decentra.models.sharing.shared import SharedModel
 from decentra.models.sharing.tensors import shared_tensors
 from decentra.runs.loading import load_base, load_for_inference
 from decentra.runtime.ranks import Ranks
-from tests.support.mixtures import save_mixture
+from tests.support.compiled import ModelPair
+from tests.support.mixtures import grouped_linear, save_mixture
 from tests.support.trainers import tiny_scratch_run, trainer_alone
 from tests.support.training import backward
 
@@ -167,9 +168,28 @@ def test_own_and_frozen_experts_in_16_bits(storage: FrozenStorage, device: torch
 def test_an_expert_without_rows_has_a_gradient_of_zero(device: torch.device) -> None:
     x_SI = torch.ones(16, 8, dtype=torch.bfloat16, device=device)
     exact = {number: torch.ones(8, 8, device=device, requires_grad=True) for number in range(3)}
-    grouping = best_grouping(x_SI, 3, [(8, 8)])(torch.tensor([0] * 5 + [2] * 11).to(device), 3)
-    grouping.linear(x_SI, Stack(3, exact)).sum().backward()
+    grouping = best_grouping(x_SI, 3, [(8, 8)])
+    expert_S = torch.tensor([0] * 5 + [2] * 11).to(device)
+    grouped_linear(grouping, x_SI, expert_S, Stack(3, (8, 8), exact)).sum().backward()
     assert [matrix.grad.cpu().unique().tolist() for matrix in exact.values()] == [[5], [0], [11]]
+
+
+@pytest.mark.parametrize("grouping", [Loop, Tiles, None])
+@pytest.mark.parametrize(
+    ("storage", "is_checkpointed"), [(STORAGES[1], False), (STORAGES[-1], True)], ids=["16", "4"]
+)
+def test_compiled_steps_equal_uncompiled_steps_in_16_bits(
+    grouping: type[Grouping] | None,
+    storage: FrozenStorage,
+    is_checkpointed: bool,
+    device: torch.device,
+    half: torch.dtype,
+) -> None:
+    if device.type != "cuda":
+        pytest.skip("only CUDA compiles by default")
+    pair = ModelPair(lambda: mixture(device, storage), "inductor", grouping, is_checkpointed)
+    with torch.autocast(device.type, half):
+        pair.assert_same_steps(tolerance=0.03, num_graphs=3)
 
 
 def test_pretraining_steps_in_16_bits(

@@ -6,7 +6,7 @@ import pytest
 
 from decentra.data.domains import read_embedded_domain
 from decentra.models.moe.experts import count_routed_tokens
-from decentra.train.expert_tokens import count_idle_experts
+from decentra.swarm.routed_tokens import count_idle_experts
 from tests.support.families import tiny_config
 from tests.support.pretraining import Pretraining
 from tests.support.training import WindowSampler

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
+from decentra.models.moe.grouped import Grouping, Stack, count_rows
 from decentra.models.moe.offloading import Prefetcher
 from tests.support.pretrained import pretrained
 
@@ -86,3 +87,11 @@ TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_se
 def logits(model: Any) -> Tensor:
     with torch.no_grad():
         return model.eval()(TOKENS_BT, use_cache=False).logits
+
+
+def grouped_linear(
+    grouping: type[Grouping], x_SI: Tensor, expert_S: Tensor, stack: Stack
+) -> Tensor:
+    """Multiplies each row by its expert's matrix."""
+    groups = grouping(expert_S, count_rows(expert_S, stack.num_experts))
+    return groups.linear(x_SI, stack, stack.gather(x_SI.device, x_SI.dtype))

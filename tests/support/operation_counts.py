@@ -28,6 +28,7 @@ from decentra.models.moe.grouped import Stack, Tiles, best_grouping
 from decentra.runs.creating.defaults import LORA_RANK
 from decentra.runtime.devices import Accelerator
 from tests.support.command_line import REPOSITORY
+from tests.support.mixtures import grouped_linear
 
 # That recipe's batch has 64 rows. A small GPU takes it in parts; larger parts go the same way.
 RECIPE_BATCH_TOKENS = 4 * 1024
@@ -114,7 +115,7 @@ def count_arithmetic(*, num_own: int, is_skewed: bool) -> float:
     generator = torch.Generator().manual_seed(0)
     expert_S = torch.multinomial(weights_E, num_rows, True, generator=generator).sort().values
     on_gpu_SI = torch.empty(num_rows, width, device=META)
-    grouping = best_grouping(on_gpu_SI, num_experts, shapes)(expert_S, num_experts)
+    grouping = best_grouping(on_gpu_SI, num_experts, shapes)
 
     with FlopCounterMode(display=False) as counter:
         for shape in shapes:
@@ -123,7 +124,9 @@ def count_arithmetic(*, num_own: int, is_skewed: bool) -> float:
                 for each in range(num_experts)
             }
             x_SI = torch.zeros(num_rows, shape[1], requires_grad=True)
-            grouping.linear(x_SI, Stack(num_experts, exact)).sum().backward()
+            grouped_linear(
+                grouping, x_SI, expert_S, Stack(num_experts, shape, exact)
+            ).sum().backward()
     num_products = 2 * num_rows + int((expert_S < num_own).sum())
     return counter.get_total_flops() / (
         2 * num_products * sum(rows * columns for rows, columns in shapes)

@@ -3,6 +3,8 @@
 Shapes: B batch, H heads, T tokens, D head size.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
@@ -38,6 +40,29 @@ def _attend_with_repeated_heads(
         key_BHTD, value_BHTD = repeat_kv(key_BHTD, num_groups), repeat_kv(value_BHTD, num_groups)
         layer = SimpleNamespace(is_causal=getattr(module, "is_causal", True))  # has no groups
     return sdpa_attention_forward(layer, query_BHTD, key_BHTD, value_BHTD, *args, **kwargs)
+
+
+@contextmanager
+def skip_padding_mask(model: Any, mask_BT: Tensor | None) -> Iterator[None]:
+    """Withholds a batch's attention mask from the model's layers if it only marks right padding.
+
+    In a causal model, no token attends to later padding anyway. Without a mask, SDPA can use flash
+    attention, and batches with and without padding share a compiled graph.
+
+    Args:
+        model: A causal language model of transformers or PEFT.
+        mask_BT: The batch's mask, on the CPU so that checking it needs no device sync.
+    """
+    if mask_BT is None or mask_BT.ndim != 2 or (mask_BT[:, 1:] > mask_BT[:, :-1]).any():
+        yield
+        return
+
+    def remove_mask(_decoder: nn.Module, args: Any, kwargs: dict[str, Any]) -> Any:
+        has_mask = "attention_mask" in kwargs
+        return args, (kwargs | {"attention_mask": None} if has_mask else kwargs)
+
+    with model.get_decoder().register_forward_pre_hook(remove_mask, with_kwargs=True):
+        yield
 
 
 def check_can_pack(meta_model: nn.Module, device: str) -> None:

@@ -63,6 +63,13 @@ def get_output_norm(experts: Any) -> Callable[[Tensor, Tensor], Tensor] | None:
     return experts._apply_post_expert_norm if experts.has_post_expert_norm else None
 
 
+def call_with_checkpointing(block: Any, function: Callable[..., Any], *args: Any) -> Any:
+    """Calls a block's forward function, with the activation checkpointing that the block has."""
+    if block.gradient_checkpointing:
+        return block._gradient_checkpointing_func(function, *args)
+    return function(*args)
+
+
 def get_revision(config: Any) -> str | None:
     """Returns the Hub commit hash that a configuration was loaded from, or None."""
     return getattr(config, "_commit_hash", None)

@@ -7,17 +7,20 @@ are three equivalent implementations, none of which drops tokens:
   large matmuls on most GPUs.
 - `Tiles` runs four batched matmuls on at most twice as many rows and needs no device sync. It is
   used for small matmuls on most GPUs.
-- `Grouped` runs a single grouped matmul and needs no device sync. It is used on GPUs that have a
-  grouped matmul kernel.
+- `Grouped` runs a single grouped matmul, and needs a device sync only to skip large gradients of
+  frozen experts. It is used on GPUs that have a grouped matmul kernel.
+
+Compiled code calls them through the operators in `custom_ops.py`.
 
 Shapes: S rows, E experts, O outputs, I inputs, G tiles, g tiles or experts per chunk, C rows per
-tile, N experts that have fp32 weights or require gradients.
+tile, N experts that have fp32 weights.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from itertools import compress, groupby
 from math import ceil
 from statistics import fmean
 from typing import Any
@@ -34,6 +37,7 @@ MIN_LOOP_FLOPS = 1.6e8  # the smallest per-expert matmul that hides a GPU kernel
 # On a CPU, `Loop` dequantizes small matrices in batches of this many values. Batching amortises the
 # per-call overhead, which costs as much as dequantizing 50,000 values.
 UNPACKED_VALUES = 1 << 18  # small enough to fit in the CPU cache
+SYNC_FLOPS = 3e10  # what a GPU with a grouped kernel could compute during one device sync (50 us)
 GROUPED_ALIGNMENT = 8  # the grouped kernel requires row sizes that are multiples of 16 bytes
 
 
@@ -43,67 +47,113 @@ class Stack:
 
     Attributes:
         num_experts: The number of experts, E.
-        exact: The unquantized fp32 weights, keyed by expert index. May cover only some experts.
+        shape: The shape of each matrix, (O, I).
+        exact: The unquantized fp32 weights, keyed by ascending expert index. May cover only some
+            experts.
         frozen: A function that returns the remaining experts' packed weights on a given device, or
             None if `exact` covers all experts.
     """
 
     num_experts: int
+    shape: tuple[int, int]
     exact: Mapping[int, Tensor]
     frozen: Callable[[torch.device], PackedStack] | None = None
 
+    @property
+    def trained(self) -> list[int]:
+        """The experts whose matrices require a gradient."""
+        return [number for number, matrix in self.exact.items() if matrix.requires_grad]
+
+    def gather(self, device: torch.device, dtype: torch.dtype) -> Tensor:
+        """Returns a differentiable copy [N, O, I] of `exact`, for one forward and backward pass."""
+        if not self.exact:
+            return torch.empty(0, *self.shape, device=device, dtype=dtype)
+        if torch.compiler.is_compiling():
+            return torch.stack(list(self.exact.values())).to(dtype)
+        exact_NOI: Tensor = _Gather.apply(dtype, *self.exact.values())
+        return exact_NOI
+
+
+class _Gather(torch.autograd.Function):
+    """Stacks and casts matrices in one pass over their memory."""
+
+    @staticmethod
+    def forward(ctx: Any, dtype: torch.dtype, *matrices: Tensor) -> Tensor:
+        ctx.dtype = matrices[0].dtype
+        stacked_NOI = matrices[0].new_empty(len(matrices), *matrices[0].shape, dtype=dtype)
+        torch._foreach_copy_(stacked_NOI.unbind(), matrices)
+        return stacked_NOI
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        (grad_NOI,) = grads
+        needs_grad = ctx.needs_input_grad[1:]
+        if not all(needs_grad):  # a view would keep the memory of all N gradients alive
+            grad_NOI = torch.stack(list(compress(grad_NOI.unbind(), needs_grad)))
+        needed = iter(grad_NOI.to(ctx.dtype).unbind())
+        return None, *(next(needed) if is_needed else None for is_needed in needs_grad)
+
 
 class _Matrices:
-    """Provides a `Stack`'s matrices for one matmul, with the dtype and device of `like`."""
+    """Provides a `Stack`'s matrices for one matmul, with the dtype and device of `exact_NOI`."""
 
-    def __init__(self, stack: Stack, like: Tensor, *, is_transposed: bool) -> None:
-        self._stack = stack
-        self._packed = None if stack.frozen is None else stack.frozen(like.device)
-        self._dtype = like.dtype
-        self._is_on_cpu = like.is_cpu
+    def __init__(self, stack: Stack, exact_NOI: Tensor, *, is_transposed: bool) -> None:
+        self._num_experts = stack.num_experts
+        self._numbers = tuple(stack.exact)
+        self._exact_NOI = exact_NOI
+        self._packed = None if stack.frozen is None else stack.frozen(exact_NOI.device)
         self._is_transposed = is_transposed
+        self.num_columns = stack.shape[0 if is_transposed else 1]
 
-    def __getitem__(self, experts: slice | Tensor) -> Tensor:
-        return self._orient(self._read(experts))
+    def all(self) -> Tensor:
+        """Returns the matrices of all experts."""
+        if self._packed is None:
+            return self._orient(self._exact_NOI)
+        all_EOI = self._packed.unpack(slice(None), self._exact_NOI.dtype)
+        if self._numbers:
+            # This may write to the frozen storage, which reserves unused space for these experts.
+            all_EOI.index_copy_(0, _to_device(self._numbers, all_EOI.device), self._exact_NOI)
+        return self._orient(all_EOI)
+
+    def select(self, experts_g: Tensor) -> Tensor:
+        """Returns a copy of the given experts' matrices."""
+        if self._packed is None:
+            return self._orient(self._exact_NOI[experts_g])
+        matrices_gOI = self._packed.unpack(experts_g, self._exact_NOI.dtype)
+        if self._numbers:
+            positions_g = _positions(self._numbers, self._num_experts, experts_g.device)[experts_g]
+            is_exact_g11 = positions_g[:, None, None] >= 0
+            matrices_gOI = torch.where(is_exact_g11, self._exact_NOI[positions_g], matrices_gOI)
+        return self._orient(matrices_gOI)
 
     def each(self, numbers: Iterable[int]) -> Iterator[Tensor]:
         """Yields the matrices of the given experts. The indices must be in ascending order."""
-        exact = self._stack.exact
+        exact = dict(zip(self._numbers, self._orient(self._exact_NOI).unbind(), strict=True))
         unpacked = range(0)
         for number in numbers:
             if number in exact:
-                yield self._orient(exact[number].to(self._dtype))
+                yield exact[number]
                 continue
             assert self._packed is not None
             if number not in unpacked:
                 unpacked = range(number, number + self._unpack_batch_size(self._packed))
-                frozen_gOI = self._packed.unpack(slice(number, unpacked.stop), self._dtype)
-                oriented = self._orient(frozen_gOI)
-            yield oriented[number - unpacked.start]
+                experts = slice(number, unpacked.stop)
+                frozen = self._orient(self._packed.unpack(experts, self._exact_NOI.dtype)).unbind()
+            yield frozen[number - unpacked.start]
 
     def _unpack_batch_size(self, packed: PackedStack) -> int:
-        if not self._is_on_cpu:
-            return ceil(self._stack.num_experts / NUM_SLICES)
+        if not self._exact_NOI.is_cpu:
+            return ceil(self._num_experts / NUM_SLICES)
         return max(1, UNPACKED_VALUES // (packed.values_EOW.shape[1] * packed.num_inputs))
 
     def _orient(self, matrices: Tensor) -> Tensor:
         return matrices.mT if self._is_transposed else matrices
 
-    def _read(self, experts: slice | Tensor) -> Tensor:
-        exact = self._stack.exact
-        if self._packed is None:
-            return self._exact_NOI[experts]
-        frozen_gOI = self._packed.unpack(experts, self._dtype)
-        if not exact:
-            return frozen_gOI
-        positions_E = _positions(tuple(exact), self._stack.num_experts, frozen_gOI.device)
-        positions_g = positions_E[experts]
-        is_exact_g11 = positions_g[:, None, None] >= 0
-        return torch.where(is_exact_g11, self._exact_NOI[positions_g], frozen_gOI)
 
-    @cached_property
-    def _exact_NOI(self) -> Tensor:
-        return torch.stack(list(self._stack.exact.values())).to(self._dtype)
+@lru_cache(maxsize=64)
+def _to_device(numbers: tuple[int, ...], device: torch.device) -> Tensor:
+    """Returns the numbers as a tensor. Cached to avoid a blocking device copy."""
+    return torch.tensor(numbers, device=device)
 
 
 @lru_cache(maxsize=64)
@@ -113,65 +163,82 @@ def _positions(numbers: tuple[int, ...], num_experts: int, device: torch.device)
     return torch.tensor([positions.get(expert, -1) for expert in range(num_experts)], device=device)
 
 
+def count_rows(expert_S: Tensor, num_experts: int) -> Tensor:
+    """Returns the number of rows per expert. `bincount` would synchronise with the device."""
+    numbers = torch.arange(num_experts + 1, device=expert_S.device, dtype=expert_S.dtype)
+    return torch.searchsorted(expert_S, numbers).diff()
+
+
 class Grouping(ABC):
     """Base class that groups input rows by expert for one forward pass of an MoE layer.
 
     Args:
         expert_S: The expert index of each row (int64), in ascending order.
-        num_experts: The number of experts, E.
-
-    Attributes:
-        ends_E: The exclusive end index of each expert's rows.
-        counts_E: The number of rows per expert.
+        counts_E: The number of rows per expert, from `count_rows`.
+        host_counts_E: A copy of `counts_E` on the CPU, if there is one. It saves a device sync.
     """
 
-    def __init__(self, expert_S: Tensor, num_experts: int) -> None:
+    def __init__(
+        self, expert_S: Tensor, counts_E: Tensor, host_counts_E: Tensor | None = None
+    ) -> None:
         self.expert_S = expert_S
-        self.num_experts = num_experts
-        numbers_E = torch.arange(num_experts, device=expert_S.device)
-        # Avoid `bincount`, which synchronises with the device to determine its output size.
-        self.ends_E = torch.searchsorted(expert_S, numbers_E, right=True)
-        self.counts_E = self.ends_E - torch.searchsorted(expert_S, numbers_E)
+        self.counts_E = counts_E
+        self._readable_counts_E = counts_E if host_counts_E is None else host_counts_E
 
-    def linear(self, x_SI: Tensor, stack: Stack) -> Tensor:
+    def linear(self, x_SI: Tensor, stack: Stack, exact_NOI: Tensor) -> Tensor:
         """Returns `x @ W.T` with shape [S, O] and the dtype of x, using each row's expert weight W.
 
-        Every matrix in `stack.exact` with `requires_grad` receives a gradient, even if its expert
-        has no rows. Otherwise DistributedDataParallel would wait for the missing gradients.
+        `exact_NOI` is the result of `stack.gather`. Every trained matrix receives a gradient, even
+        if its expert has no rows. Otherwise DistributedDataParallel would wait for it.
         """
-        trained = {number: matrix for number, matrix in stack.exact.items() if matrix.requires_grad}
-        y_SO: Tensor = _GroupedLinear.apply(x_SI, self, stack, tuple(trained), *trained.values())
+        y_SO: Tensor = _GroupedLinear.apply(x_SI, exact_NOI, self, stack)
         return y_SO
 
-    @abstractmethod
-    def multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
-        """Multiplies each row by its expert's matrix and returns the result, with shape [S, O]."""
+    def output(self, x_SI: Tensor, stack: Stack, exact_NOI: Tensor) -> Tensor:
+        """Computes `linear` without autograd."""
+        return self._multiply(x_SI, _Matrices(stack, exact_NOI, is_transposed=True))
+
+    def input_gradient(self, grad_SO: Tensor, stack: Stack, exact_NOI: Tensor) -> Tensor:
+        """Returns `grad @ W` with shape [S, I]."""
+        return self._multiply(grad_SO, _Matrices(stack, exact_NOI, is_transposed=False))
 
     @abstractmethod
-    def gradients(self, grad_SO: Tensor, x_SI: Tensor, numbers: tuple[int, ...]) -> list[Tensor]:
-        """Returns the weight gradient `grad.T @ x` (fp32 [O, I]) for each expert in `numbers`."""
+    def weight_gradient(self, grad_SO: Tensor, x_SI: Tensor, stack: Stack) -> Tensor:
+        """Returns `grad.T @ x` with shape [N, O, I]. It is valid only for the trained experts."""
+
+    @abstractmethod
+    def _multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
+        """Multiplies each row by its expert's matrix and returns the result, with shape [S, O]."""
+
+    @cached_property
+    def _counts(self) -> list[int]:
+        return self._readable_counts_E.tolist()
 
 
 class Loop(Grouping):
     """Runs one matmul per expert, skipping experts without rows. This is cache-friendly on CPUs."""
 
-    def multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
+    def weight_gradient(self, grad_SO: Tensor, x_SI: Tensor, stack: Stack) -> Tensor:
+        grads = grad_SO.T.split_with_sizes(self._counts, dim=1)
+        inputs = x_SI.split_with_sizes(self._counts)
+        result_NOI = x_SI.new_zeros(len(stack.exact), *stack.shape)
+        for (number, matrix), result_OI in zip(stack.exact.items(), result_NOI, strict=True):
+            if matrix.requires_grad and self._counts[number]:
+                torch.mm(grads[number], inputs[number], out=result_OI)
+        return result_NOI
+
+    def _multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
         nonzero_counts = {number: count for number, count in enumerate(self._counts) if count}
-        pairs = zip(
-            torch.split(x_SI, list(nonzero_counts.values())),
+        sizes = list(nonzero_counts.values())
+        y_SO = x_SI.new_empty(len(x_SI), matrices_EIO.num_columns)
+        for rows, matrix_IO, results in zip(
+            x_SI.split_with_sizes(sizes),
             matrices_EIO.each(nonzero_counts),
+            y_SO.split_with_sizes(sizes),
             strict=True,
-        )
-        return torch.cat([rows @ matrix_IO for rows, matrix_IO in pairs])
-
-    def gradients(self, grad_SO: Tensor, x_SI: Tensor, numbers: tuple[int, ...]) -> list[Tensor]:
-        grads = torch.split(grad_SO.T, self._counts, dim=1)
-        inputs = torch.split(x_SI, self._counts)
-        return [(grads[number] @ inputs[number]).float() for number in numbers]
-
-    @cached_property
-    def _counts(self) -> list[int]:
-        return self.counts_E.tolist()
+        ):
+            torch.mm(rows, matrix_IO, out=results)
+        return y_SO
 
 
 class Tiles(Grouping):
@@ -182,9 +249,11 @@ class Tiles(Grouping):
     shapes do not depend on the routing.
     """
 
-    def __init__(self, expert_S: Tensor, num_experts: int) -> None:
-        super().__init__(expert_S, num_experts)
-        num_rows = len(expert_S)
+    def __init__(
+        self, expert_S: Tensor, counts_E: Tensor, host_counts_E: Tensor | None = None
+    ) -> None:
+        super().__init__(expert_S, counts_E, host_counts_E)
+        num_rows, num_experts = len(expert_S), len(counts_E)
         self._tile_size = ceil(num_rows / num_experts)
         max_padding = min(num_experts, num_rows) * (self._tile_size - 1)
         num_tiles = (num_rows + max_padding) // self._tile_size
@@ -200,22 +269,20 @@ class Tiles(Grouping):
         rows_S = torch.arange(num_rows, device=expert_S.device)
         self._padded_row_S = rows_S + padding_before_E[expert_S]
 
-    def multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
-        slices = self._slices(self._pad(x_SI))
-        y_GCO = torch.cat([x_gCI @ matrices_EIO[expert_g] for expert_g, x_gCI in slices])
-        return y_GCO.flatten(0, 1).index_select(0, self._padded_row_S)
-
-    def gradients(self, grad_SO: Tensor, x_SI: Tensor, numbers: tuple[int, ...]) -> list[Tensor]:
-        positions_E = _positions(numbers, self.num_experts, x_SI.device)
-        positions_N1 = torch.arange(len(numbers), device=x_SI.device)[:, None]
-        shape = (len(numbers), grad_SO.shape[1], x_SI.shape[1])
-        sums_NOI = x_SI.new_zeros(shape, dtype=torch.float32)
+    def weight_gradient(self, grad_SO: Tensor, x_SI: Tensor, stack: Stack) -> Tensor:
+        numbers_N1 = _to_device(tuple(stack.exact), x_SI.device)[:, None]
+        sums_NOI = x_SI.new_zeros(len(stack.exact), *stack.shape, dtype=torch.float32)
         for expert_g, grad_gCO, x_gCI in self._slices(self._pad(grad_SO), self._pad(x_SI)):
             by_tile_gOI = grad_gCO.mT @ x_gCI
             # Sum each expert's tiles with a matmul, because GPU `index_add` is nondeterministic.
-            is_match_Ng = (positions_E[expert_g] == positions_N1).to(x_SI.dtype)
+            is_match_Ng = (expert_g == numbers_N1).to(x_SI.dtype)
             sums_NOI += torch.tensordot(is_match_Ng, by_tile_gOI, dims=1)
-        return list(sums_NOI.unbind())
+        return sums_NOI.to(x_SI.dtype)
+
+    def _multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
+        slices = self._slices(self._pad(x_SI))
+        y_GCO = torch.cat([x_gCI @ matrices_EIO.select(expert_g) for expert_g, x_gCI in slices])
+        return y_GCO.flatten(0, 1).index_select(0, self._padded_row_S)
 
     def _pad(self, x_SI: Tensor) -> Tensor:
         x_GCI = x_SI.new_zeros(len(self._expert_G), self._tile_size, x_SI.shape[1])
@@ -232,18 +299,43 @@ class Tiles(Grouping):
 class Grouped(Grouping):
     """Uses `F.grouped_mm`, which falls back to a loop with a device sync if there is no kernel."""
 
-    def multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
-        return F.grouped_mm(x_SI.contiguous(), matrices_EIO[:], offs=self._offsets_E)
+    def weight_gradient(self, grad_SO: Tensor, x_SI: Tensor, stack: Stack) -> Tensor:
+        grad_SO, x_SI = grad_SO.contiguous(), x_SI.contiguous()
+        trained = stack.trained
+        frozen_flops = 2 * grad_SO.numel() * x_SI.shape[1] * (1 - len(trained) / stack.num_experts)
+        if frozen_flops < SYNC_FLOPS:
+            all_EOI = _sum_outer_products(grad_SO, x_SI, self.counts_E)
+            if stack.frozen is None:
+                return all_EOI
+            return all_EOI[_to_device(tuple(stack.exact), x_SI.device)]
 
-    def gradients(self, grad_SO: Tensor, x_SI: Tensor, numbers: tuple[int, ...]) -> list[Tensor]:
-        all_EOI = F.grouped_mm(grad_SO.contiguous().T, x_SI.contiguous(), offs=self._offsets_E)
-        # The kernel leaves the output uninitialised for experts with no rows (pytorch#172439).
-        all_EOI.masked_fill_(self.counts_E[:, None, None] == 0, 0)
-        return list(torch.stack([all_EOI[number] for number in numbers]).float().unbind())
+        result_NOI = x_SI.new_zeros(len(stack.exact), *stack.shape)
+        for experts in _consecutive_runs(trained):
+            rows = slice(sum(self._counts[: experts.start]), sum(self._counts[: experts.stop]))
+            if rows.start < rows.stop:
+                first = list(stack.exact).index(experts.start)
+                counts_g = self.counts_E[experts.start : experts.stop]
+                results_gOI = _sum_outer_products(grad_SO[rows], x_SI[rows], counts_g)
+                result_NOI[first : first + len(experts)] = results_gOI
+        return result_NOI
 
-    @cached_property
-    def _offsets_E(self) -> Tensor:
-        return self.ends_E.int()
+    def _multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
+        ends_E = self.counts_E.cumsum(dim=0, dtype=torch.int32)
+        return F.grouped_mm(x_SI.contiguous(), matrices_EIO.all(), offs=ends_E)
+
+
+def _sum_outer_products(grad_SO: Tensor, x_SI: Tensor, counts_g: Tensor) -> Tensor:
+    """Returns `grad.T @ x` for each group of consecutive rows, with shape [g, O, I]."""
+    results_gOI = F.grouped_mm(grad_SO.T, x_SI, offs=counts_g.cumsum(dim=0, dtype=torch.int32))
+    # The kernel leaves the output uninitialised for groups with no rows (pytorch#172439).
+    return results_gOI.masked_fill_(counts_g[:, None, None] == 0, 0)
+
+
+def _consecutive_runs(numbers: Sequence[int]) -> Iterator[range]:
+    """Splits ascending numbers into ranges."""
+    for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
+        members = [number for _, number in run]
+        yield range(members[0], members[-1] + 1)
 
 
 def best_grouping(
@@ -283,29 +375,20 @@ class _GroupedLinear(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any,
-        x_SI: Tensor,
-        grouping: Grouping,
-        stack: Stack,
-        trained_numbers: tuple[int, ...],
-        *_trained: Tensor,
+        ctx: Any, x_SI: Tensor, exact_NOI: Tensor, grouping: Grouping, stack: Stack
     ) -> Tensor:
         ctx.grouping = grouping
         ctx.stack = stack
-        ctx.trained_numbers = trained_numbers
-        if trained_numbers:
-            ctx.save_for_backward(x_SI)
-        return grouping.multiply(x_SI, _Matrices(stack, x_SI, is_transposed=True))
+        ctx.save_for_backward(x_SI if exact_NOI.requires_grad else None, exact_NOI)
+        return grouping.output(x_SI, stack, exact_NOI)
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         (grad_SO,) = grads
-        matrix_grads = []
-        if ctx.trained_numbers:
-            (x_SI,) = ctx.saved_tensors
-            matrix_grads = ctx.grouping.gradients(grad_SO, x_SI, ctx.trained_numbers)
-        grad_SI = None
+        x_SI, exact_NOI = ctx.saved_tensors
+        grad_SI = grad_NOI = None
         if ctx.needs_input_grad[0]:
-            matrices_EOI = _Matrices(ctx.stack, grad_SO, is_transposed=False)
-            grad_SI = ctx.grouping.multiply(grad_SO, matrices_EOI)
-        return grad_SI, None, None, None, *matrix_grads
+            grad_SI = ctx.grouping.input_gradient(grad_SO, ctx.stack, exact_NOI)
+        if ctx.needs_input_grad[1]:
+            grad_NOI = ctx.grouping.weight_gradient(grad_SO, x_SI, ctx.stack)
+        return grad_SI, grad_NOI, None, None

@@ -6,7 +6,7 @@ on an architecture's built-in auxiliary loss, and it works with both fused and p
 Shapes: T tokens, E experts, K experts per token.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 lazy from transformers import PreTrainedConfig
+
+from decentra.models.compiler import EAGER, Compiler
 
 BALANCING_WEIGHT = 0.01  # the Switch Transformer value (arXiv 2101.03961, section 2.2)
 CHECKPOINT_BALANCING_WEIGHT = 0.001  # the default in most transformers MoE configs
@@ -47,19 +49,22 @@ class Routing:
         """Whether `outputs` starts with the scores, routing weights and selected experts."""
         return len(self.outputs) >= 3 and not self.outputs[2].is_floating_point()
 
+    @property
+    def scores_TE(self) -> Tensor:
+        """The router's logits or probabilities, with shape [T, E]."""
+        scores: Tensor = self.outputs[0 if self.has_common_interface else -1]
+        return scores.flatten(0, -2)
+
+    @property
+    def num_experts(self) -> int:
+        """E. The scores may have further columns, such as a layer-skip option."""
+        experts = getattr(self.layer.block, "experts", None)
+        return getattr(experts, "num_experts", None) or self.scores_TE.shape[1]
+
     @cached_property
     def logits_TE(self) -> Tensor:
         """The router logits in fp32, with shape [T, E]."""
-        scores: Tensor = self.outputs[0 if self.has_common_interface else -1]
-        scores_TE = scores.flatten(0, -2).float()
-        # Gemma 4 returns probabilities instead of logits. Detect that case without a device sync.
-        has_unit_sums = ((scores_TE.sum(dim=-1) - 1).abs() < 1e-3).all()
-        are_probabilities = has_unit_sums & (scores_TE >= 0).all()
-        log_scores_TE = scores_TE.clamp_min(torch.finfo(torch.float32).tiny).log()
-        logits_TE = torch.where(are_probabilities, log_scores_TE, scores_TE)
-        # Drop extra columns that do not correspond to an expert, such as a layer-skip option.
-        experts = getattr(self.layer.block, "experts", None)
-        return logits_TE[:, : getattr(experts, "num_experts", None)]
+        return _to_logits(self.scores_TE)[:, : self.num_experts]
 
     def chosen_experts(self) -> Tensor:
         """Returns the indices of the experts selected for each token (int64 [T, K])."""
@@ -68,6 +73,49 @@ class Routing:
             return expert_indices.flatten(0, -2)
         top_k = getattr(self.layer.router, "top_k", None) or self.layer.block.top_k
         return self.logits_TE.topk(top_k).indices
+
+
+def _to_logits(scores_TE: Tensor) -> Tensor:
+    scores_TE = scores_TE.float()
+    # Gemma 4 returns probabilities instead of logits. Detect that case without a device sync.
+    has_unit_sums = ((scores_TE.sum(dim=-1) - 1).abs() < 1e-3).all()
+    are_probabilities = has_unit_sums & (scores_TE >= 0).all()
+    log_scores_TE = scores_TE.clamp_min(torch.finfo(torch.float32).tiny).log()
+    return torch.where(are_probabilities, log_scores_TE, scores_TE)
+
+
+class RouterTap:
+    """Passes a router's outputs from a permanent forward hook to temporary listeners.
+
+    A graph must not depend on the listeners, so compiled code only stores the outputs. Its caller
+    then calls `flush`.
+    """
+
+    def __init__(self) -> None:
+        self.listeners: list[Callable[[tuple[Any, ...]], None]] = []
+        self.outputs: tuple[Any, ...] | None = None
+
+    @classmethod
+    def attach(cls, router: Any) -> RouterTap:
+        """Returns a router's tap, which the first call registers."""
+        if not hasattr(router, "tap"):
+            router.tap = cls()
+            router.register_forward_hook(_store_outputs)
+        tap: RouterTap = router.tap
+        return tap
+
+    def flush(self) -> None:
+        """Passes the stored outputs to the listeners, and drops them."""
+        outputs, self.outputs = self.outputs, None
+        if outputs is not None:
+            for listener in self.listeners:
+                listener(outputs)
+
+
+def _store_outputs(router: Any, _inputs: Any, output: Any) -> None:
+    router.tap.outputs = output if isinstance(output, tuple) else (output,)
+    if not torch.compiler.is_compiling():
+        router.tap.flush()
 
 
 def find_routers(module: nn.Module, prefix: str = "") -> Iterator[RouterLayer]:
@@ -103,17 +151,19 @@ def find_balancing_bias(model: nn.Module) -> str | None:
 def record_routing(model: nn.Module) -> Iterator[list[Routing]]:
     """Yields a list that receives a `Routing` record on every router forward pass.
 
-    The hooks perform no tensor operations, so activation checkpointing can safely recompute the
-    forward pass after they are removed.
+    Recording performs no tensor operations, so activation checkpointing can safely recompute the
+    forward pass after it has ended.
     """
     calls: list[Routing] = []
 
-    def record(layer: RouterLayer, _router: nn.Module, _inputs: Any, output: Any) -> None:
-        calls.append(Routing(layer, output if isinstance(output, tuple) else (output,)))
+    def record(layer: RouterLayer, outputs: tuple[Any, ...]) -> None:
+        calls.append(Routing(layer, outputs))
 
-    with ExitStack() as hooks:
+    with ExitStack() as stack:
         for layer in find_routers(model):
-            hooks.enter_context(layer.router.register_forward_hook(partial(record, layer)))
+            listeners = RouterTap.attach(layer.router).listeners
+            listeners.append(partial(record, layer))
+            stack.callback(listeners.pop)
         yield calls
 
 
@@ -124,36 +174,54 @@ def balancing_weight(config: PreTrainedConfig, *, is_pretrained: bool = False) -
     return default if configured is None else configured
 
 
-def balancing_loss(calls: Sequence[Routing], attention_mask: Tensor | None = None) -> Tensor:
-    """Returns the load-balancing loss, averaged over layers (arXiv 2101.03961, eq. 4-6).
+class RouterLosses(NamedTuple):
+    """The auxiliary losses of the routers, averaged over layers.
 
-    The per-layer loss is E * sum_e(f_e * P_e), where f_e is the fraction of tokens routed to expert
-    e and P_e is that expert's mean router probability. It equals K for uniform routing.
-    transformers instead pools f_e and P_e over all layers, which does not penalise an expert that
-    is overloaded in one layer and idle in another.
+    Attributes:
+        balancing: The load-balancing loss (arXiv 2101.03961, eq. 4-6). For one layer it is
+            E * sum_e(f_e * P_e), where f_e is the fraction of tokens routed to expert e and P_e is
+            that expert's mean router probability. It equals K for uniform routing. transformers
+            instead pools f_e and P_e over all layers, which does not penalise an expert that is
+            overloaded in one layer and idle in another.
+        z: The z-loss, the mean squared logsumexp of the logits (arXiv 2202.08906, eq. 5).
+    """
+
+    balancing: Tensor
+    z: Tensor
+
+
+def router_losses(
+    calls: Sequence[Routing], attention_mask: Tensor | None = None, compiler: Compiler = EAGER
+) -> RouterLosses:
+    """Returns the auxiliary losses.
 
     Args:
         calls: A non-empty list of records from `record_routing`.
-        attention_mask: A mask with T elements. Padding tokens, marked with 0, are ignored.
+        attention_mask: A mask with T elements. The load-balancing loss ignores padding tokens,
+            which are marked with 0.
+        compiler: Compiles the losses of one layer.
     """
-    losses = []
-    for call in calls:
-        probabilities_TE = call.logits_TE.softmax(dim=-1)
-        num_tokens, num_experts = probabilities_TE.shape
-        weights_T = probabilities_TE.new_ones(num_tokens)
-        if attention_mask is not None:
-            weights_T = attention_mask.flatten().to(weights_T)
-        weights_T1 = weights_T[:, None] / weights_T.sum().clamp_min(1)
-
-        chosen_TK = call.chosen_experts().clamp_max(num_experts)
-        with_others_TE = probabilities_TE.new_zeros(num_tokens, num_experts + 1)
-        is_chosen_TE = with_others_TE.scatter_(1, chosen_TK, 1.0)[:, :num_experts]
-        fractions_E = (weights_T1 * is_chosen_TE).sum(dim=0)
-        probabilities_E = (weights_T1 * probabilities_TE).sum(dim=0)
-        losses.append(num_experts * (fractions_E * probabilities_E).sum())
-    return torch.stack(losses).mean()
+    first_TE = calls[0].scores_TE
+    weights_T = first_TE.new_ones(len(first_TE), dtype=torch.float32)
+    if attention_mask is not None:
+        weights_T = attention_mask.flatten().to(weights_T)
+    weights_T = weights_T / weights_T.sum().clamp_min(1)
+    losses = [
+        compiler.run(
+            _layer_losses, call.scores_TE, call.chosen_experts(), weights_T, call.num_experts
+        )
+        for call in calls
+    ]
+    return RouterLosses(*torch.stack(losses).mean(dim=0))
 
 
-def z_loss(calls: Sequence[Routing]) -> Tensor:
-    """Returns the router z-loss, the mean squared logsumexp of logits (arXiv 2202.08906, eq. 5)."""
-    return torch.stack([call.logits_TE.logsumexp(dim=-1).square().mean() for call in calls]).mean()
+def _layer_losses(
+    scores_TE: Tensor, chosen_TK: Tensor, weights_T: Tensor, num_experts: int
+) -> Tensor:
+    logits_TE = _to_logits(scores_TE)[:, :num_experts]
+    numbers_E = torch.arange(logits_TE.shape[1], device=chosen_TK.device)
+    is_chosen_TE = (chosen_TK[:, :, None] == numbers_E).any(dim=1)
+    fractions_E = (weights_T[:, None] * is_chosen_TE).sum(dim=0)
+    probabilities_E = (weights_T[:, None] * logits_TE.softmax(dim=-1)).sum(dim=0)
+    balancing_loss = logits_TE.shape[1] * (fractions_E * probabilities_E).sum()
+    return torch.stack([balancing_loss, logits_TE.logsumexp(dim=-1).square().mean()])

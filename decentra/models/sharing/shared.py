@@ -103,6 +103,12 @@ class SharedModel:
         parameters = [shared for shared in self.shared.values() if shared.module == DENSE]
         return any(shared.tensor.device.type == "cpu" for shared in parameters)
 
+    def wait_for_device(self) -> None:
+        """Blocks until the model's device has finished its queued work."""
+        device = next(iter(self.shared.values())).tensor.device
+        if device.type != "cpu":
+            torch.accelerator.synchronize(device)
+
     def attach(self, fragments: Sequence[Fragment], vectors: Sequence[Tensor]) -> None:
         """Associates each fragment with its vector in inter-process memory (fp32 [N])."""
         for fragment, vector_N in zip(fragments, vectors, strict=True):

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from decentra.deltas.fragments.layout import unwrapped_name
 from decentra.errors import ConfigError
 from decentra.ids import DENSE, ModuleId
-from decentra.models.moe.experts import Projection
+from decentra.models.moe.layers import Projection
 from decentra.models.moe.packing import is_worth_packing
 from decentra.models.sharing import sharding
 from decentra.models.sharing.staging import copy_to_host, to_device

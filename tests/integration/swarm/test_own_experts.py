@@ -15,8 +15,9 @@ from decentra.ids import FragmentId, is_trained
 from decentra.models.building import build_empty
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.hf.meta_model import build_meta_model
-from decentra.models.moe.experts import Projection, named_projections
+from decentra.models.moe.experts import named_projections
 from decentra.models.moe.frozen import FrozenStorage
+from decentra.models.moe.layers import Projection
 from decentra.models.moe.packing import pack_fragment
 from decentra.models.scratch import make_config
 from decentra.models.size import assign_modules

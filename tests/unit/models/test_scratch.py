@@ -13,7 +13,7 @@ from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.moe.experts import fused_modules
-from decentra.models.moe.routers import balancing_loss, record_routing
+from decentra.models.moe.routers import record_routing, router_losses
 from decentra.models.scratch import EARLY_EXIT_WEIGHT, Z_LOSS_WEIGHT, make_config, training_loss
 from decentra.models.slicing import slice_config
 from tests.support.mixtures import FAMILIES, NUM_EXPERTS
@@ -88,7 +88,7 @@ def test_the_loss_has_a_balancing_loss_and_a_z_loss() -> None:
         output = model(TOKENS_BT1, output_router_logits=True)
     z_loss = Z_LOSS_WEIGHT * torch.cat(output.router_logits).logsumexp(-1).square().mean().item()
     assert auxiliary_loss(0.0) == pytest.approx(z_loss, abs=1e-5)
-    balancing = balancing_loss(calls).item()
+    balancing = router_losses(calls).balancing.item()
     assert auxiliary_loss(None) == pytest.approx(z_loss + 0.5 * balancing, abs=1e-5)
 
 

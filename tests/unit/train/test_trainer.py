@@ -15,8 +15,9 @@ from decentra.models.moe import routers
 from decentra.runs.creating.defaults import MIN_EPOCH_STEPS
 from decentra.runs.creating.recipe import Sharing
 from decentra.runtime.devices import is_out_of_memory
+from decentra.swarm.metrics import PeerMetrics
+from decentra.swarm.routed_tokens import RoutedTokens
 from decentra.train import Run
-from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.rows.order import shuffled_rows
 from tests.support.mixtures import save_mixture
 from tests.support.pretrained import pretrained
@@ -174,11 +175,13 @@ def test_only_failed_allocations_count_as_out_of_memory() -> None:
 
 @pytest.mark.parametrize("is_checkpointed", [False, True])
 def test_an_expert_counts_each_token_once(is_checkpointed: bool, runs: Runs) -> None:
-    counts: dict[int, int] = {}
     trainer = trainer_alone(runs["scratch"], activation_checkpointing=is_checkpointed)
-    trainer.add_callback(ExpertTokensCallback(counts.update, report_idle=print))
+    metrics = PeerMetrics()
+    routed_tokens = RoutedTokens(trainer.model, num_ranks=1)
+    routed_tokens.report(metrics, num_steps=0, may_lag=False)
     trainer.train()
-    assert counts == dict.fromkeys([0, 1], 2 * sum(map(len, TOKENS)))
+    routed_tokens.report(metrics, num_steps=2, may_lag=False)
+    assert metrics.expert_tokens == dict.fromkeys([0, 1], 2 * sum(map(len, TOKENS)))
 
 
 def test_trainable_weights_stay_fp32_on_a_quantised_base(runs: Runs) -> None:
@@ -214,14 +217,14 @@ def test_trained_routers_of_a_checkpoint_get_the_gradient_of_the_balancing_loss(
 
     def router_gradient(weight: float) -> tuple[Any, Tensor]:
         trainer = trainer_alone(run, router_aux_loss_coef=weight)
-        trainer.current_gradient_accumulation_steps = 2
         batch = trainer.data_collator(list(ROWS))
-        loss = trainer.compute_loss(trainer.model.train(), batch, num_items_in_batch=88)
+        loss = trainer.compute_loss(trainer.model.train(), batch)
         router = next(routers.find_routers(trainer.model)).router
         return trainer.model, torch.autograd.grad(loss, router.weight)[0]
 
     model, without = router_gradient(0.0)
     with routers.record_routing(model) as calls:
         model(input_ids=torch.tensor(TOKENS), use_cache=False)
-    (balancing,) = torch.autograd.grad(routers.balancing_loss(calls), calls[0].layer.router.weight)
-    torch.testing.assert_close(router_gradient(3.0)[1], without + 3.0 / 2 * balancing)
+    loss = routers.router_losses(calls).balancing
+    (balancing,) = torch.autograd.grad(loss, calls[0].layer.router.weight)
+    torch.testing.assert_close(router_gradient(3.0)[1], without + 3.0 * balancing)

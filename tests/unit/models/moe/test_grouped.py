@@ -8,10 +8,12 @@ from torch import Tensor
 
 from decentra.devices.plan import PlanRequest, plan_device
 from decentra.models.building import CPU, META
+from decentra.models.moe import grouped
 from decentra.models.moe.experts import expert_layers
 from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
 from decentra.models.moe.grouped import Grouped, Grouping, Loop, Stack, Tiles, best_grouping
 from decentra.models.moe.offloading import Prefetcher
+from tests.support.mixtures import grouped_linear
 from tests.support.operation_counts import (
     GAMING_PC,
     count_arithmetic,
@@ -48,10 +50,10 @@ def test_each_row_meets_the_matrix_of_its_expert(
     torch.manual_seed(0)
     layer, matrices = frozen_layer(bits)
     exact = {number: torch.randn(SHAPE, requires_grad=True) for number in sorted(trained)}
-    stack = Stack(NUM_EXPERTS, exact, lambda device: layer.stack("up", device))
+    stack = Stack(NUM_EXPERTS, SHAPE, exact, lambda device: layer.stack("up", device))
     x_SI = torch.randn(len(routing), SHAPE[1], requires_grad=True)
 
-    y_SO = grouping(torch.tensor(routing), NUM_EXPERTS).linear(x_SI, stack)
+    y_SO = grouped_linear(grouping, x_SI, torch.tensor(routing), stack)
 
     own_matrices = [exact.get(number, matrices[number]) for number in routing]
     expected_SO = torch.einsum("soi,si->so", torch.stack(own_matrices), x_SI)
@@ -64,14 +66,40 @@ def test_each_row_meets_the_matrix_of_its_expert(
     )
 
 
+@pytest.mark.parametrize("trained", [(0,), (2, 3), (1, 3, 4), (5,)])
+def test_the_grouped_kernel_skips_the_gradients_of_frozen_experts(
+    trained: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    layer, _ = frozen_layer(bits=32)
+    exact = {number: torch.randn(SHAPE, requires_grad=True) for number in trained}
+    stack = Stack(NUM_EXPERTS, SHAPE, exact, lambda device: layer.stack("up", device))
+    expert_S = torch.tensor([0, 0, 1, 2, 2, 2, 4, 4])
+    x_SI, grad_SO = torch.randn(8, SHAPE[1]), torch.randn(8, SHAPE[0])
+    expected, y_SO = (grouped_linear(each, x_SI, expert_S, stack) for each in (Loop, Grouped))
+
+    num_rows = []
+    grouped_mm = torch.nn.functional.grouped_mm
+    monkeypatch.setattr(grouped, "SYNC_FLOPS", 0)  # as if the matrices were large
+    monkeypatch.setattr(
+        torch.nn.functional,
+        "grouped_mm",
+        lambda a, b, offs: num_rows.append(len(b)) or grouped_mm(a, b, offs=offs),
+    )
+    torch.testing.assert_close(
+        torch.autograd.grad(y_SO, list(exact.values()), grad_SO),
+        torch.autograd.grad(expected, list(exact.values()), grad_SO),
+    )
+    assert sum(num_rows) == sum(int(number) in trained for number in expert_S)
+
+
 def test_a_frozen_product_saves_nothing_for_the_backward_pass() -> None:
     layer, _ = frozen_layer(bits=4)
-    stack = Stack(NUM_EXPERTS, {}, lambda device: layer.stack("up", device))
+    stack = Stack(NUM_EXPERTS, SHAPE, {}, lambda device: layer.stack("up", device))
     x_SI = torch.randn(3, SHAPE[1], requires_grad=True)
     saved: list[Tensor] = []
     with torch.autograd.graph.saved_tensors_hooks(saved.append, lambda _: saved[0]):
-        Tiles(torch.tensor([0, 0, 2]), NUM_EXPERTS).linear(x_SI, stack).sum().backward()
-    assert saved == []
+        grouped_linear(Tiles, x_SI, torch.tensor([0, 0, 2]), stack).sum().backward()
+    assert sum(tensor.numel() for tensor in saved) == 0
 
 
 @pytest.mark.slow

@@ -6,8 +6,8 @@ from torch import nn
 
 from decentra.deltas.fragments.layout import build_layout
 from decentra.models.building import CPU
-from decentra.models.moe.experts import Projection
 from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
+from decentra.models.moe.layers import Projection
 from decentra.models.moe.offloading import Prefetcher
 from decentra.models.moe.packing import pack_fragment
 from decentra.models.sharing.shared import SharedModel

@@ -27,6 +27,10 @@ def tiny_mixture(family: str = "qwen3_moe", **changes: Any) -> Any:
     return build_model(make_config(tiny_config(family) | changes), seed=0)
 
 
+def balancing_loss(calls: list[routers.Routing], mask: Tensor | None = None) -> Tensor:
+    return routers.router_losses(calls, mask).balancing
+
+
 def route(model: Any, tokens_BT: Tensor = TOKENS_BT) -> list[routers.Routing]:
     with routers.record_routing(model) as calls:
         model(input_ids=tokens_BT, use_cache=False)
@@ -46,12 +50,13 @@ def test_each_router_learns_and_is_pushed_towards_its_idlest_expert(
     for call in calls:
         assert call.logits_TE.shape[0] == TOKENS_BT.numel()
         assert call.chosen_experts().shape[1] == (1 if family == "zaya" else 2)
-        (gradient_TE,) = torch.autograd.grad(routers.balancing_loss([call]), call.logits_TE)
+        as_logits = routers.Routing(call.layer, (call.logits_TE, None, call.chosen_experts()))
+        (gradient_TE,) = torch.autograd.grad(balancing_loss([as_logits]), call.logits_TE)
         counts_E = call.chosen_experts().flatten().bincount(minlength=gradient_TE.shape[1])
         counts_E = counts_E[: gradient_TE.shape[1]]
         pushed_down_E = gradient_TE.sum(dim=0)
         assert pushed_down_E[counts_E.argmax()] > 0 > pushed_down_E[counts_E.argmin()]
-    assert routers.z_loss(calls).isfinite()
+    assert routers.router_losses(calls).z.isfinite()
 
 
 @pytest.mark.parametrize("family", ALL_FAMILIES)
@@ -96,7 +101,7 @@ def test_the_loss_is_the_mean_of_what_transformers_gives_each_layer_alone() -> N
     for mask in (None, mask_BT):
         each = [load_balancing_loss_func((call.outputs[0],), 8, 2, mask) for call in calls]
         expected = torch.stack([torch.as_tensor(loss) for loss in each]).mean()
-        torch.testing.assert_close(routers.balancing_loss(calls, mask), expected)
+        torch.testing.assert_close(balancing_loss(calls, mask), expected)
 
 
 def test_layers_that_starve_different_experts_are_not_balanced() -> None:
@@ -106,23 +111,23 @@ def test_layers_that_starve_different_experts_are_not_balanced() -> None:
         chosen_TK = torch.full((16, 1), expert)
         logits_TE = torch.zeros(16, 8).scatter(1, chosen_TK, 30.0)
         calls.append(routers.Routing(layer, (logits_TE, None, chosen_TK)))
-    assert float(routers.balancing_loss(calls)) == pytest.approx(8)
+    assert float(balancing_loss(calls)) == pytest.approx(8)
 
 
 def test_probabilities_count_like_their_logits() -> None:
     call = route(tiny_mixture())[0]
     logits_TE, *others = call.outputs
     as_probabilities = routers.Routing(call.layer, (logits_TE.softmax(dim=-1), *others))
-    expected = routers.balancing_loss([call])
-    torch.testing.assert_close(routers.balancing_loss([as_probabilities]), expected)
+    expected = balancing_loss([call])
+    torch.testing.assert_close(balancing_loss([as_probabilities]), expected)
 
 
 def test_checkpointing_leaves_the_gradient_as_it_is() -> None:
     model = tiny_mixture().train()
     router = next(routers.find_routers(model)).router
-    (expected,) = torch.autograd.grad(routers.balancing_loss(route(model)), router.weight)
+    (expected,) = torch.autograd.grad(balancing_loss(route(model)), router.weight)
     model.activation_checkpointing_enable()
-    routers.balancing_loss(route(model)).backward()
+    balancing_loss(route(model)).backward()
     torch.testing.assert_close(router.weight.grad, expected)
 
 

@@ -2,7 +2,7 @@
 
 import torch
 
-from decentra.train.expert_tokens import count_idle_experts
+from decentra.swarm.routed_tokens import count_idle_experts
 
 
 def test_an_expert_is_idle_in_one_layer_whatever_the_other_layers_do() -> None:
