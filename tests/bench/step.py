@@ -23,10 +23,11 @@ import sysconfig
 import time
 import tomllib
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import batched
+from operator import contains
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -251,12 +252,17 @@ def time_trials(workspace: Workspace, trials: Sequence[tuple[str, str]]) -> list
     """Lets the trials warm up side by side, and then times one after the other."""
     with ExitStack() as stack:
         processes = [stack.enter_context(workspace.start_trial(*trial)) for trial in trials]
+        pool = stack.enter_context(ThreadPoolExecutor(len(processes)))
         for process in processes:
             stack.callback(process.kill)
-        are_ready = [any(line == "ready\n" for line in process.stdout) for process in processes]
+        warm_ups = [pool.submit(contains, process.stdout, "ready\n") for process in processes]
+        wait(warm_ups, workspace.args.max_warm_up_s)
+        for process, warm_up in zip(processes, warm_ups, strict=True):
+            if not warm_up.done():
+                process.kill()  # it would disturb the others
         results = []
-        for trial, process, is_ready in zip(trials, processes, are_ready, strict=True):
-            output, _ = process.communicate("\n" if is_ready else None)
+        for trial, process, warm_up in zip(trials, processes, warm_ups, strict=True):
+            output, _ = process.communicate("\n" if warm_up.result() else None)
             if process.returncode == 0:
                 results.append(json.loads(output.splitlines()[-1]))
             else:
@@ -365,6 +371,7 @@ def main() -> None:
     parser.add_argument("--cases", type=names, default=[*CASES, "swarm"])
     parser.add_argument("--trainers", type=names, default=list(TRAINERS))
     parser.add_argument("--jobs", type=int, default=1, help="trainers that warm up side by side")
+    parser.add_argument("--max-warm-up-s", type=float, help="give up on slower trainers")
     parser.add_argument("--card-gib", type=float, default=23, help="the GPU memory to plan for")
     parser.add_argument("--swarm-s", type=float, default=90, help="how long to watch the swarm")
     parser.add_argument("--tokenizer", default=TOKENIZER)

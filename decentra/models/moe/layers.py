@@ -310,6 +310,6 @@ class _Permute(torch.autograd.Function):
 
 def _compute_dtype(x: Tensor) -> torch.dtype:
     device_type = x.device.type
-    if torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type):
+    if not x.is_meta and torch.is_autocast_enabled(device_type):
         return torch.get_autocast_dtype(device_type)
     return x.dtype
