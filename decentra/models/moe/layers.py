@@ -11,7 +11,7 @@ expert, O outputs, I inputs, F inputs of the down projection, R adapter rank.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 import torch
 import torch.nn.functional as F
@@ -83,6 +83,15 @@ class Projection(nn.Module):
         if self.is_frozen:
             self.weight.data = self.read().contiguous().clone()
             self.copy.layer.mark_trained(self.copy.place)
+
+
+class ExpertProjections(nn.ModuleDict):
+    """One expert's projections, by name."""
+
+    def train(self, mode: bool = True) -> Self:
+        """Skips the projections, which have no mode. A `Trainer` calls this for every batch."""
+        self.training = mode
+        return self
 
 
 class ProjectionStack(nn.Module):
@@ -208,7 +217,7 @@ class ExpertStacks(nn.Module):
         self.projections: Any = nn.ModuleDict(stacks)
         for number in range(self.num_experts):
             expert_matrices = {name: stack.matrices[number] for name, stack in stacks.items()}
-            module.add_module(str(number), nn.ModuleDict(expert_matrices))
+            module.add_module(str(number), ExpertProjections(expert_matrices))
 
         # Store bound methods to avoid registering the transformers module as a submodule.
         self._activate = transformers_internals.get_gate(module)
