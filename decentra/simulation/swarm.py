@@ -181,12 +181,14 @@ class Costs:
 
     Attributes:
         num_bytes: The total size of all delta packets, plus the update packets sent to each peer.
+        delta_bytes: The part of `num_bytes` that the peers upload.
         awaited_bytes: The bytes on the critical path. In each round, these are the largest peer
             upload plus the host's uploads to all peers.
         training_s: The slowest peer's training time on this machine, summed over rounds.
     """
 
     num_bytes: int = 0
+    delta_bytes: int = 0
     awaited_bytes: int = 0
     training_s: float = 0.0
 
@@ -378,6 +380,7 @@ class SimulatedSwarm:
             for name, delta in deltas.items():
                 sent_bytes[name] += len(delta.packet)
         self.costs.num_bytes += sum(sent_bytes.values()) + update_bytes
+        self.costs.delta_bytes += sum(sent_bytes.values())
         self.costs.awaited_bytes += max(sent_bytes.values()) + update_bytes
 
     def _train(self, name: PeerId) -> float:

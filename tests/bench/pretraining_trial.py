@@ -25,7 +25,7 @@ from decentra.simulation.report import ALL_PEERS
 from decentra.simulation.swarm import UPDATE_DELAY, Learner, Weights
 from decentra.train.trainer import SwarmTrainer
 from tests.bench.measure import make_parser, print_result, report_progress
-from tests.support.corpus import Text, documents_of, write_texts, write_tokenizer
+from tests.support.corpus import Text, write_texts, write_tokenizer
 
 NUM_EVALUATIONS = 15
 TOKENIZER_FILE = "bpe.json"  # `Trial.init` may name this file
@@ -52,6 +52,7 @@ class Trial:
             uplink, and `inner_steps` and `num_steps` are those of the fast peers.
         slowdown: A fast peer's steps for each step of a slow one.
         host_upload: The host's uplink, which decides the codec of updates and how many peers send.
+        is_validation: Whether to evaluate on the rows by which settings are chosen.
     """
 
     inner_steps: int
@@ -65,6 +66,7 @@ class Trial:
     num_slow: int = 0
     slowdown: int = 1
     host_upload: str = "1gbit"
+    is_validation: bool = False
 
     def options(self) -> list[str]:
         """Returns the options of `decentra init`, apart from the budget."""
@@ -76,9 +78,8 @@ class Trial:
         return options + shlex.split(self.init)
 
     def key(self) -> str:
-        """Returns a name for the result. Another Python or torch has other text, and so another."""
-        digest = hashlib.sha256(repr((self, documents_of(self.text, self.num_peers))).encode())
-        return digest.hexdigest()[:12]
+        """Returns a name for the result."""
+        return hashlib.sha256(repr(self).encode()).hexdigest()[:12]
 
 
 def create_run(trial: Trial, run_dir: Path) -> RunDir:
@@ -109,7 +110,7 @@ def run_trial(trial: Trial, *, num_evaluations: int = NUM_EVALUATIONS) -> Result
         run_dir = create_run(trial, folder / "run")
         num_bytes = text_bytes_of(trial, run_dir)
         files, held_out = write_texts(
-            folder, trial.num_peers, num_bytes, trial.text, trial.num_slow
+            folder, trial.num_peers, num_bytes, trial.text, trial.num_slow, trial.is_validation
         )
         with (
             recipe.open_run(run_dir.root) as run,
@@ -162,6 +163,7 @@ def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> R
         "loss_of_average": round(loss_of(swarm.averaged_weights()), 4),
         "loss_of_last_weights": round(loss_of(swarm.weights), 4),
         "num_bytes": swarm.costs.num_bytes,
+        "delta_bytes": swarm.costs.delta_bytes,
         "update_codec": experiment.manifest.codec.updates or experiment.manifest.codec_name,
     }
 

@@ -1,22 +1,26 @@
 """Texts and a small model for training from scratch.
 
-The usual text is source code that is installed with decentra, and each peer gets other files.
+The usual text is the source code of 17 Python packages, and each peer gets other files. The wheels
+are pinned by their hashes, and pip downloads them when they are first needed.
 """
 
 import hashlib
-import os
+import subprocess
+import sys
 from collections.abc import Iterable
 from functools import cache
-from importlib.util import find_spec
 from itertools import chain
 from pathlib import Path
 from typing import Literal
+from zipfile import ZipFile
 
 from tokenizers.implementations import ByteLevelBPETokenizer
 
 from tests.support import languages
 from tests.support.chats import write_jsonl
 
+WHEELS = Path(__file__).with_name("corpus_wheels.txt")
+FOLDER = Path(__file__).parents[2] / ".report" / "corpus"
 DOCUMENT_BYTES = 8192  # only the beginning of a file is read, so that no file dominates
 NUM_HELD_OUT_DOCUMENTS = 128
 HELD_OUT_CHARACTERS = 256  # of each of these
@@ -39,30 +43,23 @@ def small_model(num_experts: int) -> str:
     return f"{shape} --sft max_length=128 --sft per_device_train_batch_size=4"
 
 
-def package_folder(name: str) -> Path:
-    spec = find_spec(name)
-    assert spec is not None, f"{name} is not installed"
-    return Path(str(spec.origin)).parent
-
-
 @cache
 def read_documents() -> list[str]:
-    """Returns the source files of Python, torch and sympy, in the order of their hashes."""
-    sources = [
-        (Path(os.__file__).parent, "*.py"),
-        (package_folder("torch"), "*.py"),
-        (package_folder("torch") / "include/torch", "*.h"),
-        (package_folder("sympy"), "*.py"),
-    ]
+    """Returns the source files in the wheels, apart from tests, in the order of their hashes."""
+    folder = FOLDER / hashlib.sha256(WHEELS.read_bytes()).hexdigest()[:12]
+    if not (folder / "complete").exists():
+        options = ["--quiet", "--no-deps", "--require-hashes", "-r", WHEELS, "--dest", folder]
+        platform = ["--only-binary=:all:", "--platform=any", "--implementation=py"]
+        subprocess.run([sys.executable, "-m", "pip", "download", *platform, *options], check=True)
+        (folder / "complete").touch()
     documents = set()
-    for root, pattern in sources:
-        for path in root.rglob(pattern):
-            name = path.relative_to(root).as_posix()
-            if "site-packages" in name or "test" in name:
-                continue
-            text = path.read_bytes()[:DOCUMENT_BYTES].decode(errors="ignore")
-            if len(text) >= 4 * HELD_OUT_CHARACTERS and "\0" not in text:
-                documents.add(text)
+    for path in folder.glob("*.whl"):
+        with ZipFile(path) as wheel:
+            for name in wheel.namelist():
+                if name.endswith(".py") and "test" not in name:
+                    text = wheel.read(name)[:DOCUMENT_BYTES].decode(errors="ignore")
+                    if len(text) >= 4 * HELD_OUT_CHARACTERS and "\0" not in text:
+                        documents.add(text)
     return sorted(documents, key=lambda text: hashlib.sha256(text.encode()).digest())
 
 
@@ -100,6 +97,7 @@ def write_texts(
     peer_bytes: int,
     text: Text = "code",
     num_slow: int = 0,
+    is_validation: bool = False,
 ) -> tuple[dict[str, Path], Path]:
     """Returns a file for each peer, with this much text if there is enough, and a held-out one.
 
@@ -119,7 +117,7 @@ def write_texts(
             if num_bytes >= peer_bytes:
                 break
         files[f"peer-{index}"] = write_jsonl(folder / f"peer-{index}.jsonl", rows)
-    rows = [{"text": row} for row in held_out_rows(held_out, is_validation=False)]
+    rows = [{"text": row} for row in held_out_rows(held_out, is_validation=is_validation)]
     return files, write_jsonl(folder / "held-out.jsonl", rows)
 
 
