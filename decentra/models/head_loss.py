@@ -53,6 +53,8 @@ class _LogitTransform:
         model returns for known outputs of its head.
         """
         device = get_embedding(model).device
+        if device.type == "meta":  # there are no values to read
+            return cls()
         probes = []
 
         def replace_output(_head: nn.Module, _inputs: Any, output_BTV: Tensor) -> Tensor:
