@@ -57,6 +57,8 @@ class _CompiledForward:
         return type(block).forward(block, *args, **kwargs)
 
     def _run_compiled(self, hidden_BTD: Tensor, *args: Any, **kwargs: Any) -> Any:
+        if not hidden_BTD.requires_grad:  # otherwise a LoRA model's first block needs another graph
+            hidden_BTD = hidden_BTD.detach().requires_grad_()
         with ExitStack() as stack:
             for experts in self._experts:
                 mark_dynamic(stack.enter_context(experts.hoisted(hidden_BTD)))

@@ -12,7 +12,6 @@ import math
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
@@ -141,12 +140,18 @@ class HeadLoss:
     def _sum_losses(
         self, head: nn.Module, transform: _LogitTransform, hidden_ND: Tensor, targets_N: Tensor
     ) -> Tensor:
-        compute = partial(self.compiler.run, _head_loss, head, transform)
+        is_plain = type(head) is nn.Linear  # FSDP2 changes the type, and adds untraceable hooks
+
+        def compute(rows_ND: Tensor, row_targets_N: Tensor) -> Tensor:
+            traced, inputs = (head, rows_ND) if is_plain else (nn.Identity(), head(rows_ND))
+            return self.compiler.run(_head_loss, traced, transform, inputs, row_targets_N)
+
         is_compiled = self.compiler.compiles(_head_loss)
         max_logits = CPU_CHUNK_LOGITS if hidden_ND.is_cpu else DEVICE_CHUNK_LOGITS
         chunk_size = max(1, max_logits // self.model.get_output_embeddings().weight.shape[0])
         is_fp32_cpu = hidden_ND.is_cpu and not torch.is_autocast_enabled("cpu")
-        if is_fp32_cpu and type(head) is nn.Linear and transform.cap is None and not is_compiled:
+        if is_fp32_cpu and is_plain and transform.cap is None and not is_compiled:
+            assert isinstance(head, nn.Linear)
             return F.linear_cross_entropy(
                 hidden_ND * transform.scale,
                 head.weight,

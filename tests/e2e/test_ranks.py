@@ -37,6 +37,14 @@ def test_a_sharded_model_gives_and_takes_the_values_of_a_whole_one(cluster: Loca
     job.start().wait_for_success(DEADLINE_S)
 
 
+@pytest.mark.slow
+def test_compiled_steps_of_several_ranks_have_the_gradients_of_one(cluster: LocalCluster) -> None:
+    script = Path(__file__).parent / "parallel_steps.py"
+    job = cluster.script(script, "ranks", str(cluster.root / "store"))
+    job.env["PYTHONPATH"] = os.pathsep.join(sys.path)
+    job.start().wait_for_success(DEADLINE_S)
+
+
 @pytest.mark.trial
 def test_a_loop_with_fsdp2_and_a_plain_one_end_with_equal_weights(tmp_path: Path) -> None:
     results = train_beside_plain_peer(tmp_path, "fsdp", num_steps=40)

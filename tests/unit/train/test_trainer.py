@@ -19,7 +19,9 @@ from decentra.swarm.metrics import PeerMetrics
 from decentra.swarm.routed_tokens import RoutedTokens
 from decentra.train import Run
 from decentra.train.rows.order import shuffled_rows
+from tests.support.compiled import count_graphs
 from tests.support.mixtures import save_mixture
+from tests.support.operation_counts import GAMING_PC
 from tests.support.pretrained import pretrained
 from tests.support.trainers import ROWS, TOKENS, tiny_scratch_run, trainer_alone
 from tests.support.without_host import fetch, finetuning_run
@@ -228,3 +230,73 @@ def test_trained_routers_of_a_checkpoint_get_the_gradient_of_the_balancing_loss(
     loss = routers.router_losses(calls).balancing
     (balancing,) = torch.autograd.grad(loss, calls[0].layer.router.weight)
     torch.testing.assert_close(router_gradient(3.0)[1], without + 3.0 * balancing)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "bits"), [("exits", None), ("dense", None), ("dense", 4), ("mixture", 4)]
+)
+def test_a_compiled_trainer_makes_the_same_steps(name: str, bits: int | None, runs: Runs) -> None:
+    """The batch has a shorter last micro-batch."""
+
+    def train(**overrides: Any) -> Any:
+        torch.compiler.reset()
+        torch.manual_seed(0)  # for the adapters' initial weights
+        sgd = {"optim": "sgd", "learning_rate": 0.1, "per_device_train_batch_size": 8}
+        trainer = trainer_alone(runs[name], bits=bits, **sgd, **overrides)
+        trainer._max_micro_batch_size = 5
+        trainer._set_batch_size(8)
+        trainer.train()
+        return trainer
+
+    plain = train()
+    num_earlier_graphs = count_graphs()
+    compiled = train(torch_compile=True, torch_compile_backend="aot_eager")
+    assert not compiled.compiler.failed
+    assert 0 < count_graphs() - num_earlier_graphs <= 3
+    torch.testing.assert_close(trainable_weights(compiled.model), trainable_weights(plain.model))
+
+
+@pytest.mark.parametrize("name", ["scratch", "dense"])
+def test_right_padding_is_ignored_without_a_mask(name: str, runs: Runs) -> None:
+    trainer = trainer_alone(runs[name], router_aux_loss_coef=0.0)
+    model = trainer.model.train()
+    batch = trainer.data_collator([ROWS[0], {"input_ids": TOKENS[1][:5]}])
+    expected = trainer.compute_loss(model, dict(batch))
+    masks = []
+    model.get_decoder().layers[0].register_forward_pre_hook(
+        lambda _layer, _args, kwargs: masks.append(kwargs["attention_mask"]), with_kwargs=True
+    )
+    for mask_BT in (batch["attention_mask"], batch["attention_mask"].flip(1)):
+        inputs = batch | {"attention_mask": mask_BT, "loss_divisor": 1.0}
+        loss = trainer.training_step(model, inputs)
+        is_right_padded = mask_BT is batch["attention_mask"]
+        assert (masks[-1] is None) == is_right_padded
+        assert loss.allclose(expected) == is_right_padded
+
+
+def test_periodic_reports_reuse_recent_counts(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("decentra.swarm.routed_tokens.MAX_LAG_S", math.inf)
+    trainer = trainer_alone(runs["scratch"])
+    metrics = PeerMetrics()
+    routed_tokens = RoutedTokens(trainer.model, num_ranks=1)
+    routed_tokens.report(metrics, num_steps=0, may_lag=False)
+    trainer.train()
+    routed_tokens.report(metrics, num_steps=2, may_lag=True)
+    assert metrics.expert_tokens == {0: 0, 1: 0}
+
+
+def test_without_a_c_compiler_a_gpu_peer_says_so_and_plans_uncompiled(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("decentra.devices.survey.read_machine", lambda _: GAMING_PC)
+    monkeypatch.setattr("accelerate.utils.check_cuda_p2p_ib_support", lambda: True)
+    monkeypatch.setattr("decentra.runtime.triton.missing_build_tools", list)
+    assert runs["scratch"].plan(ROWS, {}).workload.is_compiled
+    assert not runs["scratch"].plan(ROWS, {"torch_compile": False}).workload.is_compiled
+    assert not runs["dense"].plan(ROWS, {}).workload.is_compiled
+
+    monkeypatch.setattr("decentra.runtime.triton.missing_build_tools", lambda: ["a C compiler"])
+    plan = runs["scratch"].plan(ROWS, {})
+    assert not plan.workload.is_compiled
+    assert sum("needs a C compiler" in reason for reason in plan.reasons) == 1
