@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 from decentra.errors import ConfigError, VersionMismatch
 
-CURRENT_FORMAT = 14  # The format of new runs.
-SUPPORTED_FORMATS = (11, 13, 14)
+CURRENT_FORMAT = 15  # The format of new runs.
+SUPPORTED_FORMATS = (11, 13, 14, 15)
 
 # The last commit that reads each format that was never released.
 _LAST_COMMITS = {

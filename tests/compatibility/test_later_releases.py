@@ -12,7 +12,7 @@ import msgpack
 import pytest
 
 from decentra.config import manifest_from_bytes
-from decentra.config.formats import SUPPORTED_FORMATS
+from decentra.config.formats import CURRENT_FORMAT, SUPPORTED_FORMATS
 from decentra.errors import ExitCode, VersionMismatch
 from decentra.ids import compute_digest
 from decentra.protocol.auth import invite as invites
@@ -32,6 +32,7 @@ from tests.support.owners import contents_of
 from tests.support.processes import LocalCluster
 
 Json = dict[str, Any]
+NEXT_FORMAT = CURRENT_FORMAT + 1
 
 
 def edit_json(path: Path, change: Callable[[Json], object], header: bytes = b"") -> None:
@@ -57,7 +58,7 @@ def without_a_field(root: Path) -> None:
 
 
 def with_newer_manifest(root: Path) -> None:
-    edit_json(root / "manifest.json", lambda manifest: manifest.update(format=15))
+    edit_json(root / "manifest.json", lambda manifest: manifest.update(format=NEXT_FORMAT))
 
 
 def with_newer_optimizer_index(root: Path) -> None:
@@ -187,7 +188,9 @@ def test_the_handshake_asks_for_the_format_of_the_run() -> None:
         assert run_format == 13 or protocol_number(run_format) > 56, (
             "0c571db1 must be told to upgrade"
         )
-    with pytest.raises(VersionMismatch, match=r"format 15.*formats 11, 13 and 14.*pip install"):
-        check_protocol(protocol_number(15), "the host")
+    with pytest.raises(
+        VersionMismatch, match=rf"format {NEXT_FORMAT}.*formats 11, 13.*pip install"
+    ):
+        check_protocol(protocol_number(NEXT_FORMAT), "the host")
     with pytest.raises(VersionMismatch, match=r"older decentra.*the organiser has to"):
         check_protocol(53, "the host")

@@ -1,4 +1,4 @@
-"""Hosts and peers of the previous release and of this one take part in the same run."""
+"""Hosts and peers of earlier releases and of this one take part in the same run."""
 
 import runpy
 import shutil
@@ -40,13 +40,21 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("mode", ["async", pytest.param("sync", marks=pytest.mark.trial)])
-def test_the_host_is_upgraded_in_mid_run(mode: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("run_format", "mode"),
+    [
+        (PREVIOUS_FORMAT, "async"),
+        pytest.param(PREVIOUS_FORMAT, "sync", marks=pytest.mark.trial),
+        pytest.param(13, "async", marks=pytest.mark.trial),
+        pytest.param(13, "sync", marks=pytest.mark.trial),
+    ],
+)
+def test_the_host_is_upgraded_in_mid_run(run_format: int, mode: str, tmp_path: Path) -> None:
     write_parquet(tmp_path / "data", [{"text": numbered_text(n, 200)} for n in range(2000)])
     run = RunDir(tmp_path / "run")
     with (
         serve_files(tmp_path / "data") as server,
-        ReleaseCluster(tmp_path, PREVIOUS, tmp_path / "release") as old,
+        ReleaseCluster(tmp_path, RELEASES[run_format], tmp_path / "release") as old,
         LocalCluster(tmp_path) as new,
     ):
         data = ("--dataset", server.url) if mode == "async" else ()
@@ -72,11 +80,12 @@ def test_the_host_is_upgraded_in_mid_run(mode: str, tmp_path: Path) -> None:
 
     weights = final_weights(read_log(run))
     assert [result["weights"] for result in results] == [weights, weights]
-    assert run.manifest().format == PREVIOUS_FORMAT
-    assert run.manifest().inner.optimizer == "orthogonal_adamw"
-    for name, uses_muon in (("anna", False), ("ben", True)):
-        saved = load_file(tmp_path / name / OPTIMIZER_FILE)
-        assert any(key.endswith("momentum_buffer") for key in saved) == uses_muon
+    assert run.manifest().format == run_format
+    if run_format == 13:  # The present release continues its inner optimizer with Muon.
+        assert run.manifest().inner.optimizer == "orthogonal_adamw"
+        for name, uses_muon in (("anna", False), ("ben", True)):
+            saved = load_file(tmp_path / name / OPTIMIZER_FILE)
+            assert any(key.endswith("momentum_buffer") for key in saved) == uses_muon
 
 
 def test_old_and_new_peers_of_a_stored_run_send_deltas_of_similar_norms(tmp_path: Path) -> None:
@@ -114,7 +123,7 @@ def test_the_previous_release_is_told_to_upgrade_for_a_new_run(tmp_path: Path) -
         invite = new.invite_of(new.host(new.init()).start())
         status = old.command("status", "status", invite).start()
         assert status.exit_code(DEADLINE_S) == ExitCode.VERSION
-    assert "a newer decentra" in status.err
+    assert "too new for this installation" in status.err
     assert "pip install" in status.err
 
 
