@@ -106,7 +106,8 @@ ColumnsOpt = Annotated[
     typer.Option(
         "--columns",
         help="map roles to the columns of a table, such as prompt=Question,answer=Answer; "
-        "the other roles are system, messages and text",
+        "the other roles are system, messages and text. For rows that fail a check, add "
+        "ignore=KEY, nulls=keep|drop or bad_rows=skip",
     ),
 ]
 

@@ -1,7 +1,7 @@
-"""Maps the columns of a table to their roles, for `--columns`."""
+"""The value of `--columns`: the roles of a table's columns, and how strictly rows are read."""
 
 import re
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
@@ -9,15 +9,21 @@ from decentra.config.sections import FrozenConfig
 
 MAX_NAME_LENGTH = 200
 MAX_PROMPT_COLUMNS = 16
+MAX_IGNORED_KEYS = 64
+ALL_KEYS = "*"
+FIRST_FORMAT_WITH_ROW_OPTIONS = 15
 
 ColumnName = Annotated[str, Field(min_length=1, max_length=MAX_NAME_LENGTH)]
 
 # A column name may itself contain commas and equals signs, as in "mood (0=sad, 1=glad)".
-_ROLE_SEPARATOR = re.compile(r",(?=\s*(?:prompt|answer|messages|system|text)\s*=)")
+_ROLE_SEPARATOR = re.compile(
+    r",(?=\s*(?:prompt|answer|messages|system|text|ignore|nulls|bad_rows)\s*=)"
+)
 _EXPECTED = (
     "expected prompt=COLUMN,answer=COLUMN or messages=COLUMN, both with an optional "
-    "system=COLUMN; or text=COLUMN"
+    "system=COLUMN; or text=COLUMN. The options are ignore=KEY, nulls=keep|drop and bad_rows=skip"
 )
+_ROLES = ("prompt", "answer", "messages", "system", "text")
 
 
 def is_valid_column_name(column: str) -> bool:
@@ -26,9 +32,10 @@ def is_valid_column_name(column: str) -> bool:
 
 
 class ColumnMap(FrozenConfig):
-    """The roles of the columns to train on.
+    """The roles of the columns to train on, and the options for rows that fail a check.
 
-    A column map can also be parsed from a string such as "prompt=Question,answer=Answer".
+    A column map can also be parsed from a string such as "prompt=Question,answer=Answer". Without
+    roles, they are detected from the column names.
     """
 
     prompt: tuple[ColumnName, ...] = Field(
@@ -44,15 +51,34 @@ class ColumnMap(FrozenConfig):
         None, description="column that contains a document; the loss is computed on all tokens"
     )
 
+    ignore: tuple[ColumnName, ...] = Field(
+        (),
+        max_length=MAX_IGNORED_KEYS,
+        exclude_if=lambda keys: not keys,
+        description="keys of messages that may have no effect, and untrained tokens that answers "
+        "may contain; * stands for all",
+    )
+    nulls: Literal["keep", "drop"] | None = Field(
+        None,
+        exclude_if=lambda choice: choice is None,
+        description="whether the nulls in objects from Parquet and Arrow files are trained on",
+    )
+    bad_rows: Literal["stop", "skip"] = Field(
+        "stop",
+        exclude_if=lambda choice: choice == "stop",
+        description="whether to stop or to train on the rest if more than a few rows fail, or a "
+        "file in a folder cannot be read",
+    )
+
     @model_validator(mode="before")
     @classmethod
     def _parse(cls, value: Any) -> Any:
         if not isinstance(value, str):
             return value
-        roles: dict[str, Any] = {"prompt": []}
+        roles: dict[str, Any] = {"prompt": [], "ignore": []}
         for assignment in _ROLE_SEPARATOR.split(value):
             role, _, column = map(str.strip, assignment.partition("="))
-            if role == "prompt":
+            if role in ("prompt", "ignore"):
                 roles[role].append(column)
             elif role in cls.model_fields and role not in roles:
                 roles[role] = column
@@ -62,9 +88,9 @@ class ColumnMap(FrozenConfig):
 
     @model_validator(mode="after")
     def _check(self) -> ColumnMap:
-        roles = {role for role, column in self if column}
+        roles = {role for role in _ROLES if getattr(self, role)}
         is_chat = roles - {"system"} in ({"prompt", "answer"}, {"messages"})
-        if not is_chat and roles != {"text"}:
+        if not is_chat and roles not in ({"text"}, set()):
             raise ValueError(_EXPECTED)
         return self
 
@@ -73,3 +99,22 @@ class ColumnMap(FrozenConfig):
         """The names of all mapped columns."""
         columns = [self.system, *self.prompt, self.answer, self.messages, self.text]
         return [column for column in columns if column is not None]
+
+    @property
+    def has_options(self) -> bool:
+        """Whether anything but roles is set."""
+        return self.without_roles() != ColumnMap()
+
+    def without_roles(self) -> ColumnMap:
+        """Returns a map with only the options."""
+        return ColumnMap(ignore=self.ignore, nulls=self.nulls, bad_rows=self.bad_rows)
+
+
+def get_roles(columns: ColumnMap | None) -> ColumnMap | None:
+    """Returns `columns` if it assigns roles, and None if they are to be detected."""
+    return columns if columns is not None and columns.names else None
+
+
+def skips_bad_rows(columns: ColumnMap | None) -> bool:
+    """Returns whether training goes on without the rows and files that fail, however many."""
+    return columns is not None and columns.bad_rows == "skip"

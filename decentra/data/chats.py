@@ -1,16 +1,55 @@
 """Converts chat messages and tool definitions to the format that chat templates expect.
 
-`normalize` calls these functions for each row of a user's dataset. Messages may be in OpenAI,
-ShareGPT or Gemini format. A row that cannot be converted raises `UnusableRow` and is skipped.
+`normalize` calls these functions for each row of a user's dataset. Messages, content parts and tool
+calls must match `message_schemas`. A row that does not raises `UnusableRow`.
+
+The other keys of a message are passed on, because the chat template may use them, and the renderer
+checks that it does. The unknown keys of parts and calls are listed under `UNCONVERTED`.
+
+The converted messages are hashed to split and order the rows, so a change to what a correctly read
+message is converted to moves rows between training and validation. This module performs no I/O.
 """
 
 import json
-import math
 import re
 import unicodedata
-from contextlib import suppress
-from functools import lru_cache
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import lru_cache, reduce
+from itertools import groupby
 from typing import Any
+
+from decentra.data import preferences
+from decentra.data.message_schemas import (
+    CALL_KEYS,
+    CONTENT_KEYS,
+    EXCLUDING_FLAGS,
+    REASONING_KEYS,
+    TEXT_KEYS,
+    Call,
+    Media,
+    Message,
+    Result,
+    Schema,
+    Text,
+    Thinking,
+    find_part_schema,
+    is_excluded,
+    is_metadata,
+    parse_flag,
+)
+from decentra.data.skipping import ExcludedRow, UnusableRow
+from decentra.data.values import (
+    MEDIA_REASON,
+    NULL_OR_ABSENT,
+    filled,
+    is_empty,
+    load_json,
+    parse_json,
+    to_text,
+)
+
+UNCONVERTED = "\ufdd0unconverted"  # `normalize_row` removes this key from each message.
 
 _ROLES = {
     "human": "user",
@@ -26,60 +65,21 @@ _ROLES = {
     "tool_response": "tool",
 }
 _CALL_ROLES = ("function_call", "tool_call")  # Messages with these roles contain a JSON tool call.
-_CONTENT_KEYS = ("content", "value", "parts")
-_REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
-_CONVERTED_KEYS = ("role", "from", "tool_calls", "function_call", *_CONTENT_KEYS, *_REASONING_KEYS)
-KNOWN_KEYS = {*_CONVERTED_KEYS, "name", "tool_call_id", "weight"}
 KNOWN_ROLES = {*_ROLES, *_ROLES.values(), *_CALL_ROLES}
-_MESSAGES_AS_TEXT = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']""")
-_TEXT_PARTS = ("text", "input_text", "output_text")
-_MEDIA_PART = re.compile(
-    r"(input_)?(image|video|audio|file|inline)(_?(url|data|file))?|document", re.IGNORECASE
-)
-_OTHER_PART = re.compile(
-    r"(redacted_)?thinking|reasoning|refusal|(tool|function)[_-]?(use|call|result|response)",
-    re.IGNORECASE,
-)
+CONVERTED_KEYS = frozenset(("role", "from", *CONTENT_KEYS, *REASONING_KEYS, *CALL_KEYS))
+_PLAIN_ROLES = ("user", "assistant", "system")
 
-MEDIA_REASON = "images or audio; only text is supported"
+_STRUCTURE_START = re.compile(r"""\s*(\[\s*)?\{\s*["']""")
+_ROLE_ENTRY = re.compile(r"""["'](?:role|from)["']\s*:\s*["']([^"']*)""")
+_CONTENT_ENTRY = re.compile(rf"""["']({"|".join((*CONTENT_KEYS, *CALL_KEYS))})["']\s*:""")
+_TEXT_PART_ENTRY = re.compile(r"""["']type["']\s*:\s*["'](input_|output_)?text["']""")
+_TEXT_ENTRY = re.compile(r"""["']text["']\s*:""")
+_AS_STRING = "if the model should write it as JSON, save it as a string"
 
 ChatMessage = dict[str, Any]
 
 
-class UnusableRow(Exception):
-    """A row cannot be used for training. The error message gives a short reason."""
-
-
-def is_empty(value: Any) -> bool:
-    """Returns whether a cell is empty or NaN, which is how pandas represents a missing value."""
-    return value in (None, "", [], {}) or (isinstance(value, float) and math.isnan(value))
-
-
-def _first_value(raw: dict[str, Any], keys: tuple[str, ...]) -> Any:
-    return next((raw[key] for key in keys if not is_empty(raw.get(key))), None)
-
-
-def parse_json(value: Any, name: str, expected: type) -> Any:
-    """Returns `value` as a list or dict, decoding it first if it is a JSON string.
-
-    Tables and some APIs store nested values as JSON strings.
-
-    Args:
-        value: A list, a dict or a JSON string. None is converted to an empty list or dict.
-        name: The name of the value in the error message.
-        expected: The expected type, `list` or `dict`.
-
-    Raises:
-        UnusableRow: If the value does not have the expected type.
-    """
-    if isinstance(value, str):
-        with suppress(ValueError):
-            value = json.loads(value)
-    if value is None:
-        return expected()
-    if not isinstance(value, expected):
-        raise UnusableRow(f"{name} is not a JSON {'list' if expected is list else 'object'}")
-    return value
+# ---------------------------------------------------------------- cells
 
 
 def is_chat(value: Any) -> bool:
@@ -89,52 +89,115 @@ def is_chat(value: Any) -> bool:
         return False
     if isinstance(value, list) and {"role", "content"} <= first.keys():
         return True
-    role = _clean_role(str(first.get("role") or first.get("from")))
-    has_content = any(key in first for key in (*_CONTENT_KEYS, "tool_calls", "function_call"))
-    return role in KNOWN_ROLES and has_content
+    roles = (first.get(key) for key in ("role", "from"))
+    has_content = any(key in first for key in (*CONTENT_KEYS, *CALL_KEYS))
+    return has_content and any(_clean_role(str(role)) in KNOWN_ROLES for role in roles)
 
 
 def looks_like_chat(text: str) -> bool:
-    """Returns whether a text starts like a serialized list of chat messages."""
-    return _MESSAGES_AS_TEXT.match(text) is not None
+    """Returns whether a text starts like one or more messages, in JSON or Python's notation."""
+    start = _STRUCTURE_START.match(text)
+    role = start and _CONTENT_ENTRY.search(text) and _ROLE_ENTRY.search(text)
+    return bool(start and role and (start[1] or _clean_role(role[1]) in KNOWN_ROLES))
+
+
+def _looks_like_parts(text: str) -> bool:
+    start = _STRUCTURE_START.match(text)
+    return bool(start and start[1] and _TEXT_PART_ENTRY.search(text) and _TEXT_ENTRY.search(text))
 
 
 def parse_if_chat(value: Any) -> Any:
-    """Decodes a cell that contains chat messages as JSON. Other values are returned unchanged.
+    """Decodes a cell that has messages or content parts as JSON. Other values are unchanged.
 
     Raises:
-        UnusableRow: If the messages are a Python `repr`, which is how pandas writes them to CSV.
+        UnusableRow: If they are not valid JSON. pandas writes them to CSV in Python's notation.
     """
-    if not isinstance(value, str) or not looks_like_chat(value):
+    if not isinstance(value, str) or not (looks_like_chat(value) or _looks_like_parts(value)):
         return value
     try:
-        parsed = json.loads(value)
-    except ValueError, RecursionError:
-        if "'role': " in value and "'content': " in value:
+        parsed = load_json(value)
+    except json.JSONDecodeError as error:
+        if error.msg == "Extra data":  # The text only begins with a quotation.
+            return value
+        if error.doc[error.pos : error.pos + 1] == "'":
             raise UnusableRow("messages in Python's notation; save the table as .jsonl") from None
-        return value
-    return parsed if is_chat(parsed) else value
+        raise UnusableRow("messages that are not valid JSON, or are cut off") from None
+    return parsed if is_chat(parsed) or _has_text_part(parsed) else value
 
 
 def to_messages(value: Any, role: str) -> list[ChatMessage]:
     """Returns the chat messages in a cell, or wraps any other value in a message from `role`."""
-    if not is_chat(value):
-        return [{"role": role, "content": _normalize_content(value, role)}]
-    return normalize_chat(value if isinstance(value, list) else [value])
+    value = parse_if_chat(value)
+    if is_chat(value):
+        return normalize_chat(value if isinstance(value, list) else [value])
+    is_parts = any(map(_find_schema, value if isinstance(value, list) else [value]))
+    if not is_parts:
+        return [{"role": role, "content": cell_to_text(value)}]
+    return _convert_message({"role": role, "content": value})
+
+
+def cell_to_text(value: Any) -> str:
+    """Returns the words of text parts, and writes any other list or object as JSON.
+
+    Raises:
+        UnusableRow: If the model would learn the notation of messages or content parts.
+    """
+    if isinstance(value, str):
+        return value
+    if not _has_text_part(value):
+        return _data_to_text(value)
+    turn = _Turn()
+    turn.add_parts(value)
+    if turn.unknown_keys or turn.reasoning or turn.calls or turn.results:
+        raise UnusableRow("content parts with more than text; save the row as 'messages'")
+    return turn.text or ""
+
+
+def _data_to_text(value: Any) -> str:
+    pending = [value]
+    while pending:
+        item = pending.pop()
+        if is_chat(item) or _has_text_part(item):
+            raise UnusableRow(f"an object or list with messages inside it; {_AS_STRING}")
+        if isinstance(item, dict | list):
+            pending += item.values() if isinstance(item, dict) else item
+    return to_text(value)
+
+
+# ---------------------------------------------------------------- messages
 
 
 def normalize_chat(messages: Any) -> list[ChatMessage]:
-    """Applies `normalize_message` to each message in a list or a JSON-encoded list."""
+    """Converts a list of messages, or its JSON text, to the format of chat templates."""
     messages = parse_json(parse_if_chat(messages), "the chat", list)
     if not messages:
-        raise UnusableRow("no messages")
-    chat = [normalize_message(message) for message in messages]
+        raise ExcludedRow("no messages")
+    converted = [message for raw in messages for message in _convert_message(raw)]
+    chat: list[ChatMessage] = []
+    for role, group in groupby(converted, lambda message: message["role"]):
+        turn = list(group)
+        chat += _join_turn(turn) if role == "assistant" else turn
     roles = [message["role"] for message in chat]
     for before, role, after in zip(roles, roles[1:], [*roles[2:], None], strict=False):
         if before in ("user", "tool") and role not in KNOWN_ROLES and after in ("user", None):
             # Many templates accept any role, so this answer would silently be left out of the loss.
             raise UnusableRow(f"an answer has the unknown role {role!r:.40}; expected 'assistant'")
     return chat
+
+
+def find_template_keys(message: ChatMessage) -> set[str]:
+    """Returns the keys of a converted message that have no effect unless the template uses them."""
+    return {
+        key
+        for key in message.keys() - CONVERTED_KEYS
+        if not (is_empty(message[key]) or _is_understood(key, message[key]))
+    }
+
+
+def _is_understood(key: str, value: Any) -> bool:
+    if key in EXCLUDING_FLAGS:
+        return parse_flag(value) is not None
+    return is_metadata(key, value) or preferences.is_nested_vote(key, value)
 
 
 @lru_cache(maxsize=64)
@@ -144,125 +207,251 @@ def _clean_role(role: str) -> str:
     return word if word in KNOWN_ROLES else role.lower()
 
 
-def normalize_message(raw: Any) -> ChatMessage:
-    """Converts a message in OpenAI, ShareGPT or Gemini format to the chat template format."""
-    role = _first_value(raw, ("role", "from")) if isinstance(raw, dict) else None
-    if not isinstance(role, str):
-        raise UnusableRow("a message without a role; expected an object with role and content")
-    role = _clean_role(role)
-    content = next((raw[key] for key in _CONTENT_KEYS if raw.get(key) is not None), None)
-    if content == []:
-        content = ""
-    elif isinstance(content, list) and ("parts" in raw or len(content) == 1) and role != "tool":
-        content = [{"text": part} if isinstance(part, str) else part for part in content]
-    calls = raw.get("tool_calls") or raw.get("function_call")
+def _convert_message(raw: Any) -> list[ChatMessage]:
+    """Converts one message. Each tool result among its parts becomes a message of its own."""
+    match raw:  # Most messages need no conversion, and validating them would slow down reading.
+        case {"role": str(role), "content": str(text)} if len(raw) == 2 and role in _PLAIN_ROLES:
+            if text != NULL_OR_ABSENT and not _looks_like_parts(text):
+                return [{"role": role, "content": text}]
+
+    message = Message.parse(raw)
+    role = _clean_role(message.role)
+    turn = _Turn(unknown_keys=message.unknown_keys() & CONVERTED_KEYS)
+    if message.reasoning:
+        turn.reasoning = cell_to_text(message.reasoning)
     if role in _CALL_ROLES:
         role = "assistant"
-        calls = content
-        content = None
-    role = _ROLES.get(role, role)
-    reasoning = _first_value(raw, _REASONING_KEYS)
-
-    fields = {key: value for key, value in raw.items() if key not in _CONVERTED_KEYS}
-    fields["content"] = _normalize_content(content, role)
-    fields["reasoning_content"] = to_text(reasoning) if reasoning else None
-    fields["tool_calls"] = _normalize_calls(calls)
-    fields = {key: value for key, value in fields.items() if value is not None}
-    if not fields.keys() & {"content", "tool_calls", "reasoning_content"}:
-        raise UnusableRow("an empty message; expected its text under 'content'")
-    if "tool_calls" not in fields:
-        fields.setdefault("content", "")
-    return {"role": role, **fields}
-
-
-def _normalize_content(content: Any, role: str) -> str | None:
-    """Returns message content as a string, or None if there is no content.
-
-    Content parts are concatenated, and any other dict or list is serialized as JSON.
-    """
-    if content is None or isinstance(content, str):
-        return content
-    # ChatGPT exports use this format.
-    if isinstance(content, dict) and {"content_type", "parts"} <= content.keys():
-        return "".join(map(_part_text, parse_json(content["parts"], "'parts'", list)))
-    parts = content if isinstance(content, list) else [content]
-    part_types = set(map(_part_type, parts))
-    if role == "tool":
-        is_parts = isinstance(content, list) and part_types == {"text"}
+        turn.add_calls(message.content)
     else:
-        is_parts = any(part_types)
-    return "".join(map(_part_text, parts)) if is_parts else to_text(content)
+        role = _ROLES.get(role, role)
+        turn.add_content(raw, message.content, is_result=role == "tool")
+    turn.add_calls(message.calls)
+    if turn.reasoning and role != "assistant":
+        turn.unknown_keys.add("reasoning")
+
+    other_entries = {
+        key: value for key, value in raw.items() if key not in CONVERTED_KEYS and value is not None
+    }
+    return turn.to_messages({"role": role} | other_entries)
 
 
-def _part_type(part: Any) -> str | None:
-    """Returns the type of a content part, or None if `part` is ordinary data.
+def _join_turn(messages: list[ChatMessage]) -> list[ChatMessage]:
+    """Joins consecutive messages of the assistant if they are parts of one turn.
+
+    Some formats store reasoning, words and each call in a message of their own. As separate turns,
+    they would teach the model to stop before it calls a tool or answers.
+    """
+    is_split = len(messages) > 1 and any(
+        "tool_calls" in message or ("reasoning_content" in message and not message["content"])
+        for message in messages
+    )
+    if not is_split:
+        return messages
+    if len(set(map(is_excluded, messages))) > 1:
+        raise UnusableRow("only some of the messages that form one turn are excluded from the loss")
+    joined = reduce(dict.__or__, messages)
+    for key in joined.keys() & {"content", "reasoning_content"}:
+        joined[key] = "\n\n".join(filter(None, (message.get(key) for message in messages)))
+    for key in joined.keys() & {"tool_calls", UNCONVERTED}:
+        joined[key] = [item for message in messages for item in message.get(key, ())]
+    return [joined]
+
+
+# ---------------------------------------------------------------- content parts and calls
+
+
+def _find_kind(part: dict[str, Any]) -> Any:
+    """Returns a part's `type`, or else its first key that names a kind of part."""
+    if not is_empty(part.get("type")):
+        return part["type"]
+    keys = (key for key, value in part.items() if value not in (None, NULL_OR_ABSENT))
+    return next(filter(find_part_schema, keys), None)
+
+
+def _find_schema(item: Any) -> type[Schema] | None:
+    """Returns the schema of a content part, or None if `item` may be ordinary data.
 
     For example, an entity annotation with the keys `text` and `label` is not a content part.
     """
-    if not isinstance(part, dict):
+    if not isinstance(item, dict):
         return None
-    keys = [key for key in part if part[key] is not None and key != "thoughtSignature"]
-    kind = str(keys[0] if len(keys) == 1 and "type" not in keys else part.get("type"))
-    if kind in _TEXT_PARTS:
-        return "text"
-    return kind if _MEDIA_PART.fullmatch(kind) or _OTHER_PART.fullmatch(kind) else None
+    kind = _find_kind(item)
+    if not is_empty(item.get("type")):
+        return find_part_schema(kind)
+    others = filled(item).keys() - {kind, "thought", "thought_signature", "thoughtSignature"}
+    return None if others else find_part_schema(kind)
 
 
-def _part_text(part: Any) -> str:
-    if isinstance(part, str):
-        return part
-    kind = _part_type(part) or "unknown"
-    if _MEDIA_PART.fullmatch(kind):
-        raise UnusableRow(MEDIA_REASON)
-    if kind != "text":
-        raise UnusableRow(f"content of the type '{kind}'; expected text")
-    for key in ("text", "value", "content"):
-        if isinstance(part.get(key), str):
-            return str(part[key])
-    raise UnusableRow("a part of a message without text; expected a string under 'text'")
+def _has_text_part(value: Any) -> bool:
+    """Returns whether a value is a list with a part that declares its type as text."""
+    return isinstance(value, list) and any(
+        isinstance(item, dict)
+        and find_part_schema(item.get("type")) is Text
+        and not item.keys().isdisjoint(TEXT_KEYS)
+        for item in value
+    )
 
 
-def _normalize_calls(calls: Any) -> list[dict[str, Any]] | None:
-    """Converts tool calls to the transformers format, in which the arguments are a dict."""
-    try:
-        calls = (json.loads(calls) if isinstance(calls, str) else calls) or []
-        normalized = []
-        for call in [calls] if isinstance(calls, dict) else calls:
-            function = call.get("function") or call
-            arguments = _first_value(function, ("arguments", "parameters", "args"))
-            function = {
-                "name": function["name"].strip(),
-                "arguments": parse_json(arguments or {}, "arguments", dict),
-            }
-            call_id = {"id": call["id"]} if call.get("id") else {}
-            normalized.append(call_id | {"type": "function", "function": function})
-    except UnusableRow, TypeError, ValueError, LookupError, AttributeError:
-        raise UnusableRow("a tool call without a name and a JSON object of arguments") from None
-    return normalized or None
+def _is_result_in_parts(content: Any) -> bool:
+    """Returns whether a tool's result is a list of content parts, rather than data like them."""
+    if not isinstance(content, list):
+        return False
+    schemas = set(map(_find_schema, content))
+    if schemas == {Media}:
+        return all(item.keys() & {"source", "image_url", "data"} for item in content)
+    return Text in schemas and schemas <= {Text, Media}
+
+
+@dataclass
+class _Turn:
+    """Collects what one message says, from its fields and its content parts."""
+
+    text: str | None = None
+    reasoning: str = ""
+    calls: list[dict[str, Any]] = field(default_factory=list)
+    results: list[ChatMessage] = field(default_factory=list)
+    unknown_keys: set[str] = field(default_factory=set)
+
+    def to_messages(self, other_entries: ChatMessage) -> list[ChatMessage]:
+        """Returns the tool results, followed by the message itself unless it has nothing else."""
+        message = dict(other_entries)
+        if self.text is not None or not self.calls:
+            message["content"] = self.text or ""
+        if self.reasoning:
+            message["reasoning_content"] = self.reasoning
+        if self.calls:
+            message["tool_calls"] = self.calls
+        if self.text is None and not (self.reasoning or self.calls):
+            if not self.results:
+                raise UnusableRow("an empty message; expected its text under 'content'")
+            message |= self.results.pop()
+        if self.unknown_keys:
+            message[UNCONVERTED] = sorted(self.unknown_keys)
+        return [*self.results, message]
+
+    def add_content(self, raw: dict[str, Any], content: Any, *, is_result: bool) -> None:
+        """Adds the `content` of the message `raw`."""
+        if content is None:
+            blanks = (raw[key] for key in CONTENT_KEYS if raw.get(key) in ("", [], {}))
+            self.text = next(("{}" if blank == {} else "" for blank in blanks), None)
+        elif isinstance(content, dict) and {"content_type", "parts"} <= content.keys():  # ChatGPT
+            self.add_parts(parse_json(content["parts"], "'parts'", list))
+        elif isinstance(content, list | dict) and content is raw.get("parts"):
+            self.add_parts(content if isinstance(content, list) else [content])
+        elif is_result:
+            self.text = self._result_to_text(content)
+        elif isinstance(content, str):
+            self.text = content
+            if _looks_like_parts(content) and _has_text_part(parts := parse_if_chat(content)):
+                self.text = None
+                self.add_parts(parts)
+        else:
+            self._add_structure(content)
+
+    def _add_structure(self, content: Any) -> None:
+        """Adds content parts, or an answer that is data and is written as JSON."""
+        items = content if isinstance(content, list) else [content]
+        is_typed = isinstance(content, list) and any(
+            isinstance(item, dict) and "type" in filled(item) for item in items
+        )
+        is_strings = all(isinstance(item, str) for item in items)
+        if is_strings and len(items) > 1:
+            raise UnusableRow(f"content that is a list of strings; join them, or {_AS_STRING}")
+        if is_typed or is_strings or any(map(_find_schema, items)):
+            self.add_parts(items)
+        else:
+            self.text = _data_to_text(content)
+
+    def add_parts(self, parts: Iterable[Any]) -> None:
+        """Adds content parts. Raises UnusableRow for a part of an unknown kind."""
+        for part in parts:
+            self._add_part({"text": part} if isinstance(part, str) else part)
+
+    def _add_part(self, part: Any) -> None:
+        kind = _find_kind(part) if isinstance(part, dict) else None
+        schema = find_part_schema(kind)
+        if schema is Media:
+            raise ExcludedRow(MEDIA_REASON)
+        if schema is Text:
+            self._add_text(part)
+        elif schema is Thinking:
+            reasoning = self._parse(Thinking, part).text
+            self.reasoning += cell_to_text(reasoning)
+        elif schema is Call:
+            self.add_calls(_unwrap(part, kind))
+        elif schema is Result:
+            result = self._parse(Result, _unwrap(part, kind))
+            message = {"role": "tool", "content": self._result_to_text(result.content)}
+            self.results.append(message | filled({"tool_call_id": result.id, "name": result.name}))
+        else:
+            name = kind or (", ".join(filled(part)) if isinstance(part, dict) else "unknown")
+            raise UnusableRow(
+                f"a content part of the kind {name!r:.80}; expected text, reasoning, a tool call "
+                f"or a result. Remove the part, or {_AS_STRING}"
+            )
+
+    def _add_text(self, part: dict[str, Any]) -> None:
+        parsed = self._parse(Text, part)
+        if not parsed.text and "" not in map(part.get, TEXT_KEYS):
+            raise UnusableRow(Text.PROBLEM)
+        if parsed.thought:
+            self.reasoning += parsed.text
+        else:
+            self.text = (self.text or "") + parsed.text
+
+    def _result_to_text(self, content: Any) -> str:
+        if not _is_result_in_parts(content):
+            return to_text(content)
+        inner = _Turn(unknown_keys=self.unknown_keys)
+        inner.add_parts(content)
+        return inner.reasoning + (inner.text or "")
+
+    def add_calls(self, calls: Any) -> None:
+        """Adds one call or a list of calls, in the format of transformers."""
+        try:
+            calls = (load_json(calls) if isinstance(calls, str) else calls) or []
+        except ValueError:
+            raise UnusableRow(Call.PROBLEM) from None
+        for raw in calls if isinstance(calls, list) else [calls]:
+            call = self._parse(Call, _unwrap(raw, "function"))
+            arguments = parse_json(call.arguments, "the arguments of a tool call", dict)
+            function = {"name": call.name.strip(), "arguments": arguments}
+            call_id = {"id": call.id} if call.id else {}
+            self.calls.append(call_id | {"type": "function", "function": function})
+
+    def _parse[S: Schema](self, schema: type[S], raw: Any) -> S:
+        parsed = schema.parse(raw)
+        self.unknown_keys |= parsed.unknown_keys()
+        return parsed
+
+
+def _unwrap(raw: Any, key: Any) -> Any:
+    """Merges the object under `key` into its parent, which holds the ID in some formats."""
+    if not isinstance(raw, dict) or not isinstance(raw.get(key), dict):
+        return raw
+    outer = filled({name: value for name, value in raw.items() if name != key})
+    inner = filled(raw[key])
+    if any(outer[name] != inner[name] for name in outer.keys() & inner.keys() - {"id", "type"}):
+        raise UnusableRow(f"a tool call or result has different values inside and beside '{key}'")
+    return inner | outer
+
+
+# ---------------------------------------------------------------- tools
 
 
 def normalize_tools(tools: Any) -> list[dict[str, Any]] | None:
-    """Converts tools to the chat template format, wrapping ShareGPT's bare function schemas."""
+    """Converts the tool definitions of OpenAI, ShareGPT, Anthropic and Gemini to one format."""
     normalized = []
     for raw_tool in parse_json(tools, "'tools'", list):
         tool = parse_json(raw_tool, "a tool", dict)
-        is_bare = "name" in tool and "function" not in tool
-        normalized.append({"type": "function", "function": tool} if is_bare else tool)
+        declarations = tool.get("functionDeclarations") or tool.get("function_declarations")
+        for each in declarations if isinstance(declarations, list) else [tool]:
+            normalized.append(_wrap_function(parse_json(each, "a tool", dict)))
     return normalized or None
 
 
-def to_text(value: Any) -> str:
-    """Converts a value to a string, serializing numbers, dicts and lists as JSON.
-
-    Raises:
-        UnusableRow: If the value is None or contains binary data.
-    """
-    # The datasets library stores images and audio as dicts with these two keys.
-    is_media = isinstance(value, dict) and value.keys() == {"bytes", "path"}
-    if is_media or isinstance(value, bytes):
-        raise UnusableRow(MEDIA_REASON)
-    if isinstance(value, int | float | dict | list):
-        return json.dumps(value, ensure_ascii=False, default=to_text)
-    if value is None:
-        raise UnusableRow("a null in a list; expected text")
-    return str(value)
+def _wrap_function(tool: dict[str, Any]) -> dict[str, Any]:
+    if "name" not in tool or "function" in tool:
+        return tool
+    function = {"parameters" if key == "input_schema" else key: tool[key] for key in tool}
+    return {"type": "function", "function": function}

@@ -12,9 +12,9 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from decentra.config import ColumnMap
-from decentra.config.columns import MAX_PROMPT_COLUMNS, is_valid_column_name
+from decentra.config.columns import MAX_PROMPT_COLUMNS, get_roles, is_valid_column_name
 from decentra.data import preferences
-from decentra.data.chats import UnusableRow, is_chat, parse_if_chat
+from decentra.data.chats import is_chat, parse_if_chat
 from decentra.data.normalize import (
     CLASS_COLUMN,
     EXPECTED_COLUMNS,
@@ -24,6 +24,7 @@ from decentra.data.normalize import (
     find_format,
     printable_name,
 )
+from decentra.data.skipping import UnusableRow
 from decentra.errors import DataError, UnclearColumns
 
 # Names of metadata columns. A dataset with only `text` and metadata is treated as plain text.
@@ -59,13 +60,13 @@ def check_columns(
     Raises:
         DataError: If a column in `columns` is missing, if chosen and rejected responses cannot
             be distinguished, or if the format is unknown and no roles can be suggested.
-        UnclearColumns: If `columns` is None and the format is unknown or ambiguous.
+        UnclearColumns: If `columns` has no roles and the format is unknown or ambiguous.
     """
     names = list(cells)
     message = f"{source}: found the columns {', '.join(names):.200}"
     if any(name.endswith((".", "!")) and " " in name for name in names):
         message += " (if these are data, add a header row with column names)"
-    if columns is not None:
+    if columns := get_roles(columns):
         missing = [name for name in columns.names if find_column(names, name) is None]
         if missing:
             raise DataError(f"{message}; expected {', '.join(missing)}")

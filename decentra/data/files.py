@@ -26,6 +26,15 @@ _SYSTEM_FILE = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
+CANNOT_BE_LISTED = "cannot be listed"
+MAX_POINTER_BYTES = 1024  # The limit in the specification of Git LFS.
+_LFS_POINTER = re.compile(
+    rb"version https://git-lfs\.github\.com/spec/v1\s+(ext-\S+ \S+\s+)*oid \S+\s+size \d+\s*"
+)
+
+
+class UnreadableData(DataError):
+    """A file has training data, which cannot be read as it is."""
 
 
 def is_system_file(path: Path) -> bool:
@@ -54,13 +63,37 @@ def split_location(location: str | Path) -> tuple[Path, str | None]:
     return expand_path(match[1]), match[2]
 
 
+def check_permitted(path: str | Path) -> None:
+    """Raises DataError if a folder above `path` is closed, which `Path.exists` calls missing."""
+    try:
+        os.stat(path)
+    except PermissionError as error:
+        raise DataError(f"{path}: cannot be read ({error.strerror})") from None
+    except OSError, ValueError:  # The caller reports that it is missing.
+        pass
+
+
 def check_locations(locations: Sequence[str | Path]) -> None:
-    """Raises DataError if a location is neither an existing path nor a well-formed Hub ID."""
+    """Raises DataError if a location is neither an accessible path nor a well-formed Hub ID."""
     for location in locations:
         path, _ = split_location(location)
+        check_permitted(path)
         may_be_on_hub = is_hub_name(str(location).partition(":")[0])
         if not path.exists() and not may_be_on_hub:
             raise DataError(f"{path}: no such file or folder; check the path")
+
+
+def check_not_pointer(path: Path) -> None:
+    """Raises UnreadableData if a file is the placeholder that Git LFS leaves for the real one."""
+    try:
+        with path.open("rb") as file:
+            start = file.read(MAX_POINTER_BYTES)
+    except OSError as error:
+        raise UnreadableData(f"{path}: cannot be read ({error.strerror})") from None
+    if _LFS_POINTER.fullmatch(start):
+        raise UnreadableData(
+            f"{path}: a Git LFS pointer, not the data; install Git LFS and run 'git lfs pull'"
+        )
 
 
 def is_saved_dataset(path: Path) -> bool:
@@ -79,7 +112,7 @@ def walk(folder: Path, report: RowReport) -> Iterator[Path]:
     try:
         paths = sorted(folder.iterdir())
     except OSError as error:
-        add_to_tally(report.unread, f"cannot be listed ({error.strerror})", str(folder))
+        add_to_tally(report.unread, f"{CANNOT_BE_LISTED} ({error.strerror})", str(folder))
         return
     for path in paths:
         if path.name.startswith("."):

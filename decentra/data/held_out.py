@@ -13,6 +13,7 @@ from typing import Any
 
 from pydantic import BaseModel, Field, ValidationError
 
+from decentra.config import ColumnMap
 from decentra.config.dataset import MAX_HELD_OUT_ROWS
 from decentra.data.normalize import DataRow, normalize_row
 from decentra.errors import IntegrityError
@@ -25,6 +26,7 @@ class _StoredRow(BaseModel):
     values: dict[str, Any]
     skip_reason: str | None = Field(None, pattern=r"^[ -~]{1,500}$")
     ends_document: bool = True
+    is_failure: bool = False
 
 
 class _StoredRows(BaseModel):
@@ -37,12 +39,17 @@ def encode_held_out(rows: Iterable[DataRow]) -> bytes:
     for row in rows:
         reason = row.skip_reason and row.skip_reason.encode("ascii", "replace").decode()[:500]
         fields = {"origin": row.origin, "values": row.values, "ends_document": row.ends_document}
-        stored.append(fields | {"skip_reason": reason})
+        failure = {"is_failure": True} if row.is_failure else {}
+        stored.append(fields | {"skip_reason": reason} | failure)
     return json.dumps({"rows": stored}).encode()
 
 
-def decode_held_out(data: bytes) -> list[DataRow]:
-    """Parses the output of `encode_held_out`. Raises IntegrityError if the data is malformed."""
+def decode_held_out(data: bytes, columns: ColumnMap | None = None) -> list[DataRow]:
+    """Parses the output of `encode_held_out`, with the options but not the roles of `columns`.
+
+    Raises:
+        IntegrityError: If the data is malformed.
+    """
     try:
         stored = _StoredRows.model_validate_json(data).rows
     except ValidationError as error:
@@ -53,9 +60,9 @@ def decode_held_out(data: bytes) -> list[DataRow]:
     rows = []
     for row in stored:
         if row.skip_reason is not None:
-            rows.append(DataRow(row.origin, skip_reason=row.skip_reason))
+            rows.append(DataRow(row.origin, skip_reason=row.skip_reason, is_failure=row.is_failure))
             continue
-        normalized = normalize_row(row.values, row.origin, None)
+        normalized = normalize_row(row.values, row.origin, columns and columns.without_roles())
         rows.append(replace(normalized, ends_document=row.ends_document))
     return rows
 

@@ -10,29 +10,35 @@ performs no I/O or tokenization.
 
 import json
 import re
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from decentra.config import ColumnMap
-from decentra.data import preferences
+from decentra.config.columns import ALL_KEYS, get_roles
+from decentra.data import nulls, preferences
 from decentra.data.chats import (
-    KNOWN_KEYS,
     KNOWN_ROLES,
-    MEDIA_REASON,
+    UNCONVERTED,
     ChatMessage,
-    UnusableRow,
+    cell_to_text,
     is_chat,
-    is_empty,
     normalize_chat,
-    normalize_message,
     normalize_tools,
     parse_if_chat,
-    parse_json,
     to_messages,
-    to_text,
 )
-from decentra.data.credentials import describe_credential, find_credential
+from decentra.data.credentials import API_TOKEN, describe_credential, find_credential
+from decentra.data.skipping import ExcludedRow, UnusableRow, describe_unknown_keys
+from decentra.data.values import (
+    MEDIA_REASON,
+    NULL_OR_ABSENT,
+    filled,
+    is_empty,
+    parse_json,
+    to_text,
+    without_absent,
+)
 from decentra.runtime.text import common_prefix
 
 EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction and output, or text"
@@ -62,6 +68,14 @@ RowFormat = Literal["pair", "chat", "alpaca", "completion", "text"]
 
 
 @dataclass(frozen=True)
+class LossyRow:
+    """A raw row of which a reader has lost a part, and the reason to give for skipping it."""
+
+    raw: Any
+    reason: str
+
+
+@dataclass(frozen=True)
 class DataRow:
     """A row in one of TRL's formats.
 
@@ -74,6 +88,9 @@ class DataRow:
         notes: Descriptions of the content that was dropped or changed during conversion.
         starts_document: False if the row continues the previous row, like a passage of a book.
         ends_document: False if the document continues in the next row.
+        is_failure: Whether the row is skipped for a fault, rather than on purpose.
+        withheld_values: The values of a skipped row that keeps its place in the split.
+        ignore: The keys and tokens that are exempt from checks, from `--columns ignore`.
     """
 
     origin: str
@@ -82,6 +99,13 @@ class DataRow:
     notes: list[str] = field(default_factory=list)
     starts_document: bool = True
     ends_document: bool = True
+    is_failure: bool = False
+    withheld_values: dict[str, Any] = field(default_factory=dict, repr=False)
+    ignore: Sequence[str] = ()
+
+    def ignores(self, name: str) -> bool:
+        """Returns whether a key or a token is exempt from checks."""
+        return name in self.ignore or ALL_KEYS in self.ignore
 
     @property
     def is_chat(self) -> bool:
@@ -171,46 +195,81 @@ def normalize_row(
 ) -> DataRow:
     """Converts a raw row to a TRL format, or returns a row with `skip_reason` set on failure.
 
-    A row that contains a private key or an invite is skipped.
+    A row that contains a private key, an API token or an invite is skipped.
 
     Args:
         raw: The row as read from the file, which may have any type. A reader passes an
-            `UnusableRow` for a row that it cannot parse.
+            `UnusableRow` for a row that it cannot parse, and a `LossyRow` for an ambiguous one.
         origin: The file and line that the row was read from.
-        columns: The column roles. By default, the roles are inferred from the known formats.
+        columns: The column roles and options. By default, the roles follow from the names.
         non_votes: The columns that must not be treated as binary ratings (`find_non_votes`).
     """
+    if isinstance(raw, LossyRow):
+        return _withhold(normalize_row(raw.raw, origin, columns, non_votes), raw.reason)
     try:
-        unused = _filled_cells(raw, columns)
-        if columns is None:
-            values, notes = _convert_known(unused, list(raw))
-        else:
-            values = _convert_mapped(unused, columns)
-            notes = _describe_mapped_answer(list(raw), columns)
-        is_classification = columns is not None and CLASS_COLUMN.search(columns.answer or "")
-        if "text" not in values and not is_classification:
-            notes += _check_feedback(values, unused, non_votes)
+        values, notes, unknown_keys = _convert(raw, get_roles(columns), non_votes)
         as_json = json.dumps(values, ensure_ascii=False, default=str)
+        if NULL_OR_ABSENT in as_json:
+            nulls.restore_required_arguments(_get_messages(values), values.get("tools", []))
+            values = without_absent(values)
+            choice = columns and columns.nulls
+            if choice != "keep" and nulls.has_undecided(values) and raw != without_absent(raw):
+                row = normalize_row(without_absent(raw), origin, columns, non_votes)
+                return row if choice == "drop" else _withhold(row, nulls.AMBIGUOUS_NULL)
+            as_json = json.dumps(nulls.keep_nulls(values), ensure_ascii=False, default=str)
         if len(as_json) > MAX_ROW_CHARACTERS:
             raise UnusableRow(TOO_LONG)
     except UnusableRow as error:
-        return DataRow(origin, skip_reason=str(error))
+        return DataRow(origin, skip_reason=str(error), is_failure=error.is_failure)
     except RecursionError:
-        return DataRow(origin, skip_reason="lists or objects are nested too deeply")
-    if credential := find_credential(values):
-        return DataRow(origin, skip_reason=describe_credential(credential))
+        reason = "lists or objects are nested too deeply"
+        return DataRow(origin, skip_reason=reason, is_failure=True)
 
-    if unused:
-        notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")
-    unknown_keys = {key for message in values.get("messages", []) for key in message} - KNOWN_KEYS
-    if unknown_keys:
-        notes.append(f"keys used only by the chat template: {', '.join(sorted(unknown_keys)):.500}")
-    if unknown_roles := {message["role"] for message in values.get("messages", [])} - KNOWN_ROLES:
-        notes.append(f"unknown roles, not trained on: {', '.join(sorted(unknown_roles)):.500}")
     encodable = as_json.encode(errors="replace").decode()
     if encodable != as_json:
         notes.append("unpaired Unicode surrogates are replaced by '?'")
-    return DataRow(origin, json.loads(encodable), notes=notes)
+    ignore = columns.ignore if columns else ()
+    row = DataRow(origin, json.loads(encodable), notes=notes, ignore=ignore)
+    if credential := find_credential(values):
+        withheld = row.values if credential == API_TOKEN else {}
+        reason = describe_credential(credential)
+        return DataRow(origin, skip_reason=reason, withheld_values=withheld)
+    if unknown_keys := [key for key in unknown_keys if not row.ignores(key)]:
+        return _withhold(row, describe_unknown_keys(unknown_keys))
+    return row
+
+
+def _withhold(row: DataRow, reason: str) -> DataRow:
+    """Returns a row that has failed a check, and keeps its place in the split (`RejectedRow`)."""
+    values = row.values or row.withheld_values
+    return replace(row, values={}, skip_reason=reason, is_failure=True, withheld_values=values)
+
+
+def _convert(
+    raw: Any, columns: ColumnMap | None, non_votes: Collection[str]
+) -> tuple[dict[str, Any], list[str], list[str]]:
+    """Returns a row's values, its notes, and the keys of parts and calls that are not converted."""
+    unused = _filled_cells(raw, columns)
+    if columns is None:
+        values, notes = _convert_known(unused, list(raw))
+    else:
+        values = _convert_mapped(unused, columns)
+        notes = _describe_mapped_answer(list(raw), columns)
+    messages = _get_messages(values)
+    unknown_keys = {key for message in messages for key in message.pop(UNCONVERTED, ())}
+    is_classification = columns is not None and CLASS_COLUMN.search(columns.answer or "")
+    if "text" not in values and not is_classification:
+        notes += _check_feedback(values, unused, non_votes)
+    if unused:
+        notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")
+    if unknown_roles := {message["role"] for message in messages} - KNOWN_ROLES:
+        notes.append(f"unknown roles, not trained on: {', '.join(sorted(unknown_roles)):.500}")
+    return values, notes, list(unknown_keys)
+
+
+def _get_messages(values: dict[str, Any]) -> list[ChatMessage]:
+    turns = (values.get(key) for key in ("messages", "prompt", "completion"))
+    return [message for messages in turns if isinstance(messages, list) for message in messages]
 
 
 def _filled_cells(raw: Any, columns: ColumnMap | None) -> dict[str, Any]:
@@ -238,19 +297,19 @@ def _filled_cells(raw: Any, columns: ColumnMap | None) -> dict[str, Any]:
 def _check_feedback(
     values: dict[str, Any], unused: dict[str, Any], non_votes: Collection[str]
 ) -> list[str]:
-    """Checks all feedback in a row and returns notes. Raises UnusableRow for negative feedback.
+    """Checks all feedback in a row and returns notes. Raises ExcludedRow for negative feedback.
 
     Feedback may be a column, a key in a nested object such as `metadata`, or a key in an assistant
     message.
     """
-    objects = [cell for cell in unused.values() if isinstance(cell, dict)]
-    answers = [turn for turn in values.get("messages", []) if turn["role"] == "assistant"]
+    objects = [filled(cell) for cell in unused.values() if isinstance(cell, dict)]
+    turns = values.get("messages") or values["completion"]
+    if isinstance(turns, list):
+        objects += [filled(turn) for turn in turns if turn["role"] == "assistant" and len(turn) > 2]
     notes = preferences.check_feedback(unused, non_votes)
-    for cells in objects + answers:
-        # A nested 0 or 1 could be a score rather than a binary rating, and `find_non_votes`
-        # classifies only top-level columns. Nested numbers are therefore never treated as ratings.
-        numbers = [key for key, value in cells.items() if type(value) in (int, float)]
-        notes += preferences.check_feedback(cells, numbers)
+    for cells in objects:
+        others = [key for key, value in cells.items() if not preferences.is_nested_vote(key, value)]
+        notes += preferences.check_feedback(cells, others)
     return list(dict.fromkeys(notes))
 
 
@@ -279,7 +338,7 @@ def _convert_known(raw: dict[str, Any], names: list[str]) -> tuple[dict[str, Any
     Like all `_pop*` functions, this function removes the columns that it uses from `raw`.
     """
     if any(map(_MEDIA_COLUMN.fullmatch, raw)):
-        raise UnusableRow(MEDIA_REASON)
+        raise ExcludedRow(MEDIA_REASON)
     pair = preferences.find_pair(names)
     other_format = find_format([name for name in names if name not in (pair or ())])
     if pair is not None:
@@ -311,8 +370,8 @@ def _extract_values(raw: dict[str, Any], row_format: RowFormat | None) -> dict[s
         if is_chat(prompt) or is_chat(completion):
             prompt = to_messages(prompt, "user")
             return _build_chat(raw, prompt=prompt, completion=to_messages(completion, "assistant"))
-        return {"prompt": to_text(prompt), "completion": to_text(completion)}
-    text = _pop_required(raw, "text")
+        return {"prompt": cell_to_text(prompt), "completion": cell_to_text(completion)}
+    text = parse_if_chat(_pop_required(raw, "text"))
     if is_chat(text):
         return _build_chat(raw, messages=to_messages(text, "user"))
     return _to_document(text)
@@ -333,11 +392,11 @@ def _extract_pair(raw: dict[str, Any], pair: preferences.AnswerPair) -> dict[str
     rejected = raw.pop(pair.rejected, "")
     prompt_columns = raw.keys() & {*PAIR_PROMPT_COLUMNS, *_SYSTEM_COLUMNS, "history"}
     if not is_chat(chosen) and not prompt_columns:
-        return _split_implicit_prompt(to_text(chosen), to_text(rejected))
+        return _split_implicit_prompt(cell_to_text(chosen), to_text(rejected))
     if not is_chat(chosen) and prompt_columns == {"prompt"}:
         prompt = parse_if_chat(raw["prompt"])
         if isinstance(prompt, str):
-            completion = to_text(chosen)
+            completion = cell_to_text(chosen)
             if to_text(rejected).startswith(prompt):  # The answers include the prompt as a prefix.
                 completion = completion.removeprefix(prompt) or completion
             return {"prompt": raw.pop("prompt"), "completion": completion}
@@ -359,12 +418,12 @@ def _extract_pair_prompt(raw: dict[str, Any]) -> list[ChatMessage]:
     parts = [_pop(raw, *_QUESTION_COLUMNS), _pop(raw, *_CONTEXT_COLUMNS)]
     parts = [part for part in parts if part is not None]
     if parts:
-        return _extract_history(raw) + _join_prompt(parts)
+        return _extract_history(raw) + _join_prompt(parts, _join_labels)
     chat = _pop(raw, *_CHAT_COLUMNS)
     return [] if chat is None else _strip_trailing_answers(normalize_chat(chat))
 
 
-def _join_prompt(cells: list[Any]) -> list[ChatMessage]:
+def _join_prompt(cells: list[Any], to_paragraph: Callable[[Any], str]) -> list[ChatMessage]:
     """Builds prompt messages from cells that contain chats or text.
 
     The messages from chat cells come first. All other cells are joined as paragraphs into one
@@ -376,7 +435,7 @@ def _join_prompt(cells: list[Any]) -> list[ChatMessage]:
         if is_chat(cell):
             messages += to_messages(cell, "user")
         else:
-            paragraphs.append(_cell_text(cell))
+            paragraphs.append(to_paragraph(cell))
     if paragraphs:
         messages.append({"role": "user", "content": "\n\n".join(paragraphs)})
     return messages
@@ -417,20 +476,25 @@ def _convert_mapped(raw: dict[str, Any], columns: ColumnMap) -> dict[str, Any]:
         return chat | _build_chat(system, messages=chat["messages"])
 
     assert columns.answer is not None
-    prompt = _join_prompt([cells[name] for name in columns.prompt if name in cells])
+    prompt = _join_prompt([cells[name] for name in columns.prompt if name in cells], _join_labels)
     if not prompt:
-        raise UnusableRow(f"no {columns.prompt[0]}")
+        raise ExcludedRow(f"no {columns.prompt[0]}")
     cell = parse_if_chat(_pop_required(cells, columns.answer))
-    answer = to_messages(cell if is_chat(cell) else _cell_text(cell), "assistant")
+    if is_chat(cell):
+        answer = to_messages(cell, "assistant")
+    else:
+        answer = [{"role": "assistant", "content": _join_labels(cell)}]
     if len(prompt) == len(answer) == 1:
         return _build_chat(system, messages=prompt + answer)
     return _extract_exchange(system, prompt, answer)
 
 
-def _cell_text(value: Any) -> str:
-    """Returns the cell as text, joining multiple labels with commas."""
-    is_labels = isinstance(value, list) and all(isinstance(item, str | int) for item in value)
-    return ", ".join(map(to_text, value)) if is_labels and value else to_text(value)
+def _join_labels(value: Any) -> str:
+    """Returns a cell as text. Labels are joined with commas, unless one has a comma of its own."""
+    is_labels = isinstance(value, list) and all(
+        isinstance(item, str | int) and "," not in str(item) for item in value
+    )
+    return ", ".join(map(to_text, value)) if is_labels and value else cell_to_text(value)
 
 
 def _pop(raw: dict[str, Any], *columns: str) -> Any:
@@ -440,7 +504,7 @@ def _pop(raw: dict[str, Any], *columns: str) -> Any:
 def _pop_required(raw: dict[str, Any], *columns: str) -> Any:
     value = _pop(raw, *columns)
     if value is None:
-        raise UnusableRow(f"no {columns[0]}")
+        raise ExcludedRow(f"no {columns[0]}")
     return value
 
 
@@ -450,11 +514,11 @@ def _convert_alpaca(raw: dict[str, Any]) -> list[ChatMessage]:
     Dolly's column names (`context` and `response`) and earlier turns in `history` are supported.
     """
     question_parts = [_pop(raw, "instruction"), _pop(raw, *_CONTEXT_COLUMNS)]
-    question = "\n\n".join(to_text(part) for part in question_parts if part is not None)
+    prompt = _join_prompt([part for part in question_parts if part is not None], cell_to_text)
     answer = _pop(raw, "output", "response")
-    if not question or answer is None:
-        raise UnusableRow("no instruction or no output")
-    return _extract_history(raw) + to_messages(question, "user") + to_messages(answer, "assistant")
+    if not prompt or answer is None:
+        raise ExcludedRow("no instruction or no output")
+    return _extract_history(raw) + prompt + to_messages(answer, "assistant")
 
 
 def _extract_history(raw: dict[str, Any]) -> list[ChatMessage]:
@@ -462,8 +526,8 @@ def _extract_history(raw: dict[str, Any]) -> list[ChatMessage]:
     for pair in parse_json(raw.pop("history", []), "'history'", list):
         if not isinstance(pair, list) or len(pair) != 2:
             raise UnusableRow("a history that is not a list of question-answer pairs")
-        messages.append({"role": "user", "content": to_text(pair[0])})
-        messages.append({"role": "assistant", "content": to_text(pair[1])})
+        messages.append({"role": "user", "content": cell_to_text(pair[0])})
+        messages.append({"role": "assistant", "content": cell_to_text(pair[1])})
     return messages
 
 
@@ -475,11 +539,18 @@ def _build_chat(raw: dict[str, Any], **turns: list[ChatMessage]) -> dict[str, An
     row: dict[str, Any] = dict(turns)
     first_turns = row.get("prompt") or row["messages"]
     if first_turns[0]["role"] != "system" and (system := _pop(raw, *_SYSTEM_COLUMNS)):
-        is_message = isinstance(system, dict) and system.keys() & {"parts", "content"}
-        message = system if is_message else {"content": system}
-        first_turns.insert(0, normalize_message(message | {"role": "system"}))
-    if tools := normalize_tools(_pop(raw, "tools", "functions")):
+        first_turns[:0] = _convert_system(parse_if_chat(system))
+    if tools := normalize_tools(without_absent(_pop(raw, "tools", "functions"))):
         row["tools"] = tools
     if variables := _pop(raw, "chat_template_kwargs"):
         row["chat_template_kwargs"] = parse_json(variables, "'chat_template_kwargs'", dict)
     return row
+
+
+def _convert_system(cell: Any) -> list[ChatMessage]:
+    """Converts a system column, which holds text or messages. Gemini gives those any role."""
+    if isinstance(cell, dict) and cell.keys() & {"parts", "content"}:
+        return normalize_chat([cell | {"role": "system"}])
+    if is_chat(cell):
+        return to_messages(cell, "system")
+    return normalize_chat([{"role": "system", "content": cell}])

@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from decentra.data.chats import UnusableRow
+from decentra.data.skipping import ExcludedRow
 
 DPO_HINT = "peers/dpo.py also trains on rejected answers, given chosen/rejected pairs"
 MAX_CLASS_NAME_WORDS = 4
@@ -124,6 +124,16 @@ def parse_vote(value: Any) -> bool | None:
     return True if _YES.fullmatch(words) else None
 
 
+def is_nested_vote(name: str, value: Any) -> bool:
+    """Returns whether an entry of a message or an object is a binary rating.
+
+    A nested 0 or 1 could be a score, and `contains_votes` classifies only whole columns. Nested
+    numbers are therefore never treated as ratings.
+    """
+    is_number = type(value) in (int, float)
+    return is_feedback_name(name) and not is_number and parse_vote(value) is not None
+
+
 def check_feedback(cells: Mapping[str, Any], non_votes: Collection[str]) -> list[str]:
     """Checks that no cell marks an answer as bad.
 
@@ -136,7 +146,7 @@ def check_feedback(cells: Mapping[str, Any], non_votes: Collection[str]) -> list
         Notes for the user that describe how the feedback was used.
 
     Raises:
-        UnusableRow: If a cell marks the answer as bad.
+        ExcludedRow: If a cell marks the answer as bad.
     """
     notes = []
     for name in filter(is_feedback_name, cells):
@@ -145,7 +155,7 @@ def check_feedback(cells: Mapping[str, Any], non_votes: Collection[str]) -> list
         if vote is None:
             notes += describe_ignored_feedback(name)
         elif vote == bad_vote:
-            raise UnusableRow(
+            raise ExcludedRow(
                 f"'{name}' marks the answer as bad; rename that column if it means something else"
             )
         else:

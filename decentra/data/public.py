@@ -25,7 +25,7 @@ from pathlib import Path
 import psutil
 lazy from huggingface_hub import constants
 
-from decentra.config import DatasetSpec
+from decentra.config import ColumnMap, DatasetSpec
 from decentra.config.dataset import is_folder_url, quote_url
 from decentra.data.normalize import DataRow, normalize_row
 from decentra.data.parquet_worker import (
@@ -257,6 +257,7 @@ class DatasetReader:
         max_memory_bytes: The memory limit of the worker process.
         row_filter: A function that is applied to every row. It returns either the row or a
             replacement that is marked as skipped.
+        columns: The roles and options to read rows with, instead of the dataset's own.
     """
 
     def __init__(
@@ -265,9 +266,11 @@ class DatasetReader:
         location: str,
         max_memory_bytes: int = MAX_MEMORY_BYTES,
         row_filter: Callable[[DataRow], DataRow] = lambda row: row,
+        columns: ColumnMap | None = None,
     ) -> None:
         self.dataset = dataset
         self._row_filter = row_filter
+        self._columns = columns or dataset.column_map
         self._max_memory_bytes = max_memory_bytes
         setup = WorkerSetup(dataset=dataset, location=location, parent=os.getpid())
         self._worker = _WorkerProcess(setup, max_memory_bytes)
@@ -321,8 +324,8 @@ class DatasetReader:
         if piece.skip_reason is not None:
             return DataRow(origin, skip_reason=piece.skip_reason, starts_document=is_first)
         if not dataset.is_plain_text:
-            return normalize_row(json.loads(piece.content), origin, dataset.column_map)
+            return normalize_row(json.loads(piece.content), origin, self._columns)
         if is_first and is_last:
-            return normalize_row({dataset.columns[0]: piece.content}, origin, dataset.column_map)
+            return normalize_row({dataset.columns[0]: piece.content}, origin, self._columns)
         values = {"text": piece.content}
         return DataRow(origin, values, starts_document=is_first, ends_document=is_last)

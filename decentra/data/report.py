@@ -6,7 +6,7 @@ The resulting `RowReport` shows users which of their rows and files are not trai
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from decentra.errors import without_escapes
+from decentra.errors import DataError, without_escapes
 
 # Limits the distinct reasons per report section. A reason can be an error message from a chat
 # template, and that message may differ for every row.
@@ -14,6 +14,9 @@ MAX_REASONS = 20
 MAX_STORED_ORIGINS = 100
 MAX_PRINTED_ORIGINS = 3
 MAX_PRINTED_FILES = 20
+# Training does not begin if more rows fail than both of these limits allow, or over a third.
+MAX_FAILED_ROWS = 5
+MAX_FAILED_FRACTION = 0.01
 
 
 @dataclass
@@ -43,6 +46,7 @@ class RowReport:
     Attributes:
         num_read: The total number of rows read.
         left_out: The rows that are excluded from training, keyed by reason.
+        failed: Those of them that are excluded for a fault, rather than on purpose.
         cut: The rows that are truncated because they are too long, keyed by reason.
         notes: The rows that are used but have a remark, such as an unused column, keyed by remark.
         unread: The skipped files and splits, keyed by reason.
@@ -50,6 +54,7 @@ class RowReport:
 
     num_read: int = 0
     left_out: dict[str, Tally] = field(default_factory=dict)
+    failed: dict[str, Tally] = field(default_factory=dict)
     cut: dict[str, Tally] = field(default_factory=dict)
     notes: dict[str, Tally] = field(default_factory=dict)
     unread: dict[str, Tally] = field(default_factory=dict)
@@ -59,6 +64,7 @@ class RowReport:
         origin: str,
         *,
         skip_reason: str | None = None,
+        is_failure: bool = False,
         cut_reason: str | None = None,
         notes: Iterable[str] = (),
     ) -> None:
@@ -66,6 +72,8 @@ class RowReport:
         self.num_read += 1
         if skip_reason is not None:
             add_to_tally(self.left_out, skip_reason, origin)
+            if is_failure:
+                add_to_tally(self.failed, skip_reason, origin)
         if cut_reason is not None:
             add_to_tally(self.cut, cut_reason, origin)
         for note in notes:
@@ -80,6 +88,18 @@ class RowReport:
     def num_cut(self) -> int:
         """The number of truncated rows."""
         return sum(tally.num_rows for tally in self.cut.values())
+
+    def check_few_failed(self) -> None:
+        """Raises DataError if so many rows have failed that the rest may not represent the data."""
+        num_failed = sum(tally.num_rows for tally in self.failed.values())
+        max_failed = max(MAX_FAILED_ROWS, MAX_FAILED_FRACTION * self.num_read)
+        if num_failed <= min(max_failed, self.num_read / 3):
+            return
+        lines = [f"{num_failed} of {self.num_read} rows cannot be trained on as they are:"]
+        for reason, tally in self.failed.items():
+            lines.append(f"  {tally.num_rows}: {reason} ({tally.describe(MAX_PRINTED_ORIGINS)})")
+        lines.append("Correct them, or pass --columns bad_rows=skip to train on the other rows")
+        raise DataError(without_escapes("\n".join(lines)))
 
     def __str__(self) -> str:
         lines = [

@@ -5,10 +5,10 @@ each row to a chat, a prompt with a completion, or plain text. Nothing is cached
 
 A folder provides either its tables or its documents. If it has both, the user has to choose.
 
-An unreadable file is an error if the user specified it explicitly. Unreadable files inside a folder
-are skipped and recorded in the `RowReport`, as are files that are not documents, source code or
-tables. A document that contains a private key or an invite counts as unreadable, and a table's row
-that contains one is skipped.
+An unreadable file is an error if the user specified it explicitly. Inside a folder, a table or a
+document that cannot be read is an error too, unless `--columns bad_rows=skip` is set. Empty and
+binary files, other types of files, and documents that contain a credential are skipped and recorded
+in the `RowReport`. A table's row that contains a credential is skipped.
 """
 
 import re
@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from decentra.config import ColumnMap
+from decentra.config.columns import get_roles, skips_bad_rows
 from decentra.data.columns import check_columns, has_prompt_and_answer, is_unrelated
 from decentra.data.credentials import describe_credential, find_credential_in_passages
 from decentra.data.file_types import (
@@ -28,8 +29,17 @@ from decentra.data.file_types import (
     describe_unsupported,
     get_suffix,
 )
-from decentra.data.files import check_locations, is_saved_dataset, split_location, walk
-from decentra.data.normalize import TOO_LONG, DataRow, find_non_votes, normalize_row
+from decentra.data.files import (
+    CANNOT_BE_LISTED,
+    UnreadableData,
+    check_locations,
+    check_not_pointer,
+    is_saved_dataset,
+    split_location,
+    walk,
+)
+from decentra.data.normalize import TOO_LONG, DataRow, LossyRow, find_non_votes, normalize_row
+from decentra.data.nulls import AMBIGUOUS_NULL
 from decentra.data.readers import (
     is_plain_text,
     is_workbook,
@@ -43,6 +53,7 @@ from decentra.errors import DataError
 
 NUM_SAMPLE_ROWS = 100  # The columns of a file are detected from this many initial rows.
 NUM_HEADER_LINES = 3  # A header in these first lines shows that a text file is a table.
+MAX_START_BYTES = 1024
 MAX_SCRIPTS = 3  # This many source files next to tables are taken for preprocessing scripts.
 FILE_KINDS = ("tables", "documents")  # `FOLDER:KIND` selects one of these.
 
@@ -50,10 +61,21 @@ _METADATA_FILE = re.compile(
     r"(read_?me|licen[cs]e|copying|notice|changelog|citation|authors|requirements)([._-][a-z]+)*",
     re.IGNORECASE,
 )
+_JSON_ROWS_START = re.compile(
+    rb'[^\[{]*(\[\s*\{|\{\s*"(messages|conversations|contents|prompt|instruction|text|data)")'
+)
 
 
 class _MisnamedTableError(DataError):
     """A file has the name of a document, but contains a table."""
+
+
+class _EmptyTableError(DataError):
+    """A table has no rows, so nothing is lost without it."""
+
+
+class _CredentialError(DataError):
+    """A document contains a credential."""
 
 
 def read_rows(
@@ -95,14 +117,20 @@ def read_rows(
             raise DataError(f"{path}: a file has no splits; omit :{split}")
         else:
             sources[path.resolve(), split] = path
-    wants_answers = columns is not None and columns.text is None
+    roles = get_roles(columns)
+    wants_answers = roles is not None and roles.text is None
     if wants_answers and sources and all(map(is_plain_text, sources.values())):
         raise DataError(
             f"{next(iter(sources.values()))}: plain text file, but --columns expects a table; "
             f"save the table as .csv, .tsv or .jsonl with these columns; {report}"
         )
     for (_, split), path in sources.items():
-        yield from _read_source(path, split, report, columns, needs_text)
+        try:
+            yield from _read_source(path, split, report, columns, needs_text)
+        except (_CredentialError, UnreadableData) as error:
+            if not (skips_bad_rows(columns) and is_plain_text(path)):
+                raise
+            add_to_tally(report.unread, str(error).removeprefix(f"{path}: "), str(path))
 
 
 def check_is_one_split(locations: Sequence[str | Path]) -> None:
@@ -154,11 +182,12 @@ def _filter_by_kind(paths: Iterable[Path], kind: str | None, report: RowReport) 
 def _filter_usable(
     folder: Path, split: str | None, report: RowReport, columns: ColumnMap | None, needs_text: bool
 ) -> list[Path]:
-    """Returns the readable files of a split or kind. Raises DataError if no table is readable."""
+    """Returns the readable files of a split or kind. Raises DataError if data would be lost."""
     kind = split if split in FILE_KINDS else None
     paths = _filter_by_kind(_find_split(folder, None if kind else split, report), kind, report)
     files: list[Path] = []
-    table_error: DataError | None = None
+    losses: list[DataError] = []
+    has_lost_table = False
     other_types: dict[str, Tally] = {}
     for path in paths:
         suffix = get_suffix(path)
@@ -169,20 +198,46 @@ def _filter_usable(
             next(_read_source(path, None, RowReport(), columns, needs_text))
         except DataError as error:
             add_to_tally(report.unread, str(error).removeprefix(f"{path}: "), str(path))
-            if isinstance(error, _MisnamedTableError) or _is_table(path):
-                table_error = table_error or error
+            if _is_lost_data(path, error, kind):
+                losses.append(error)
+                has_lost_table |= isinstance(error, _MisnamedTableError) or _is_table(path)
         else:
             files.append(path)
     for suffix, tally in other_types.items():
         reason = f"not a text document, source code or table ({suffix}: {tally.num_rows})"
         report.unread[reason] = tally
-    if table_error is not None and all(map(is_plain_text, files)):
-        if kind is None and any(not _METADATA_FILE.fullmatch(path.name) for path in files):
-            hint = f"To use only the folder's documents, pass --data {folder}:documents"
-            table_error.args = (f"{table_error}\n{hint}",)
-        if kind != "documents" or not files:
-            raise table_error
+    for reason, tally in report.unread.items():
+        if reason.startswith(CANNOT_BE_LISTED):
+            losses.append(UnreadableData(f"{tally.origins[0]}: {reason}"))
+    if losses and not (files and skips_bad_rows(columns)):
+        if hint := _suggest_leaving_out(folder, kind, files, is_table=has_lost_table):
+            losses[0].args = (f"{losses[0]}\n{hint}",)
+        raise losses[0]
     return _without_exported_workbooks(files, report)
+
+
+def _is_lost_data(path: Path, error: DataError, kind: str | None) -> bool:
+    """Returns whether a file in a folder, which has raised `error`, may have training data."""
+    if isinstance(error, UnreadableData):
+        return not (is_plain_text(path) and _METADATA_FILE.fullmatch(path.name))
+    if isinstance(error, _EmptyTableError) or kind == "documents":
+        return False
+    if isinstance(error, _MisnamedTableError):
+        return True
+    is_spreadsheet = is_workbook(path) or get_suffix(path) in OTHER_SPREADSHEET_SUFFIXES
+    has_export = is_spreadsheet and path.with_suffix(".csv").is_file()
+    return _is_table(path) and path.stat().st_size > 0 and not has_export
+
+
+def _suggest_leaving_out(
+    folder: Path, kind: str | None, files: list[Path], *, is_table: bool
+) -> str | None:
+    """Returns how to train on a folder's readable `files`, or None if those are no data."""
+    if all(_METADATA_FILE.fullmatch(path.name) for path in files):
+        return None
+    if kind is None and all(map(is_plain_text, files)) and is_table:
+        return f"To use only the folder's documents, pass --data {folder}:documents"
+    return "To use only the folder's other files, pass --columns bad_rows=skip"
 
 
 def _without_exported_workbooks(files: list[Path], report: RowReport) -> list[Path]:
@@ -238,7 +293,8 @@ def _select_one_kind(
 def _is_table(path: Path) -> bool:
     """Returns whether an unusable file appears to be tabular data.
 
-    A JSON file with only one object is not considered tabular, because it may be a config file.
+    A JSON file counts if it has several objects, or starts like an array of them or like a row. A
+    single other object may be a config file.
     """
     if get_suffix(path) in OTHER_SPREADSHEET_SUFFIXES:
         return True
@@ -247,8 +303,11 @@ def _is_table(path: Path) -> bool:
     try:
         first_rows = list(islice(read_raw_rows(path, None, RowReport()), 2))
     except DataError:
-        return False
-    return sum(isinstance(raw, dict) for _, raw in first_rows) > 1
+        with path.open("rb") as file:  # The encoding may be the problem.
+            return (
+                _JSON_ROWS_START.match(file.read(MAX_START_BYTES).replace(b"\0", b"")) is not None
+            )
+    return sum(isinstance(raw, dict | LossyRow) for _, raw in first_rows) > 1
 
 
 def _read_source(
@@ -260,7 +319,8 @@ def _read_source(
         return
     raw_rows = read_raw_rows(path, split, report, columns)
     sample = list(islice(raw_rows, NUM_SAMPLE_ROWS))
-    objects = [raw for _, raw in sample if isinstance(raw, dict)]
+    parsed = (raw.raw if isinstance(raw, LossyRow) else raw for _, raw in sample)
+    objects = [raw for raw in parsed if isinstance(raw, dict)]
     cells: dict[str, Any] = {}
     for raw in objects:
         cells |= {name: value for name, value in raw.items() if not cells.get(name)}
@@ -268,30 +328,36 @@ def _read_source(
         reasons = (
             f"{location}: {normalize_row(raw, location).skip_reason}" for location, raw in sample
         )
-        reason = next(reasons, "it is empty, or has only a header")
-        raise DataError(f"{path}: no rows can be read; {reason}")
-    if columns is not None and is_unrelated(cells, columns):
+        if reason := next(reasons, None):
+            raise DataError(f"{path}: no rows can be read; {reason}")
+        raise _EmptyTableError(f"{path}: no rows can be read; it is empty, or has only a header")
+    if (roles := get_roles(columns)) and is_unrelated(cells, roles):
         add_to_tally(
             report.notes, "--columns is ignored for a file without those columns", str(path)
         )
-        columns = None
+        columns = roles.without_roles()
     check_columns(str(path), cells, columns, needs_text=needs_text)
     non_votes = find_non_votes(objects, columns)
     for location, raw in chain(sample, raw_rows):
         row = normalize_row(raw, f"{path}, {location}", columns, non_votes)
         if row.skip_reason == TOO_LONG:
             raise DataError(f"{path}: {location} is {TOO_LONG}; split it into several rows")
+        if row.skip_reason == AMBIGUOUS_NULL and not skips_bad_rows(columns):
+            raise DataError(f"{row.origin}: {AMBIGUOUS_NULL}")
         yield row
 
 
 def _check_document(path: Path) -> None:
-    """Raises DataError if a text file is empty, is no document, or has a private key or invite."""
+    """Raises DataError if a text file is empty, is no document, or has a credential."""
+    check_not_pointer(path)
     if hint := describe_unsupported(path):
         raise DataError(f"{path}: {hint}")
     if get_suffix(path) == ".txt" or get_suffix(path) not in TEXT_SUFFIXES:
         _check_not_table(path)
     if credential := find_credential_in_passages(read_passages(path)):
-        raise DataError(f"{path}: {describe_credential(credential)}; remove it from the file")
+        raise _CredentialError(
+            f"{path}: {describe_credential(credential)}; remove it from the file"
+        )
     if all(passage.isspace() for passage in read_passages(path)):
         raise DataError(f"{path}: the file is empty")
 

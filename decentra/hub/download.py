@@ -17,6 +17,7 @@ from pathlib import Path
 lazy from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_cache
 
 from decentra.config import is_pinned_hub_name
+from decentra.data.files import check_permitted
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
 from decentra.hub.error_mapping import map_hub_errors
@@ -241,9 +242,10 @@ def _local_folder(source: Path | str) -> Path | None:
     if isinstance(source, Path):
         return source
     folder = Path(source).expanduser()
-    if is_pinned_hub_name(source) or not folder.is_dir():
+    if is_pinned_hub_name(source):
         return None
-    return folder
+    check_permitted(folder / CONFIG_FILE)
+    return folder if folder.is_dir() else None
 
 
 def _list_files(

@@ -53,8 +53,11 @@ TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE_FILE = "chat_template.jinja"
 PROMPT_FORMAT_FILE = "prompt_format.json"
 HELD_OUT_FILE = "held_out_rows.json"  # The validation rows of a run's public dataset.
+UNTRAINED_TOKENS_FILE = "untrained_tokens.json"  # Those of the model that a run starts from.
 PARENTS_FILE = "parents.json"  # The ancestry of the model that a run starts from.
 TEMPLATES_FOLDER = "additional_chat_templates"
+# The chat template of a model whose `TEMPLATE_FILE` was replaced for serving prompts unchanged.
+ORIGINAL_TEMPLATE_FILE = f"{TEMPLATES_FOLDER}/before_training.jinja"
 # This file maps each tensor of the exported model to its name in the run, its dtype and its shape.
 EXPORTED_TENSORS_FILE = "names.json"
 # This file stores the base model's tensor names, dtype and Hub repository name.
@@ -227,6 +230,8 @@ def read_auxiliary_files(
 ) -> dict[str, bytes]:
     """Returns the sanitised contents of the auxiliary files in a folder, keyed by file name.
 
+    An `ORIGINAL_TEMPLATE_FILE` is returned as the chat template, with which training continues.
+
     Args:
         folder: The model folder.
         is_wanted: A predicate on file names that selects which auxiliary files to read.
@@ -236,9 +241,12 @@ def read_auxiliary_files(
     """
     paths = sorted([*folder.glob("*"), *folder.glob(f"{TEMPLATES_FOLDER}/*")])
     names = [path.relative_to(folder).as_posix() for path in paths if path.is_file()]
-    return {
+    files = {
         name: read(folder, name) for name in names if is_auxiliary_file(name) and is_wanted(name)
     }
+    if ORIGINAL_TEMPLATE_FILE in files:
+        files[TEMPLATE_FILE] = files.pop(ORIGINAL_TEMPLATE_FILE)
+    return files
 
 
 def check_links(folder: Path) -> None:
@@ -579,6 +587,7 @@ def _filter_checkpoint_format(values: Json, _dropped: list[str]) -> Json:
 _RUN_ONLY_FILES = (
     HELD_OUT_FILE,
     PARENTS_FILE,
+    UNTRAINED_TOKENS_FILE,
     ADAPTER,
     EXPORTED_TENSORS_FILE,
     CHECKPOINT_FORMAT_FILE,

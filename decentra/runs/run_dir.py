@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from decentra.config import Manifest, manifest_from_bytes
+from decentra.data.files import check_permitted
 from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.errors import ConfigError, IntegrityError, InviteError, Refused
 from decentra.ids import Digest, compute_digest
@@ -84,13 +85,17 @@ class RunDir:
             ConfigError: The manifest is missing or invalid.
         """
         path = self.root / MANIFEST_FILE
-        if not path.exists():
+        try:
+            stored = path.read_bytes()
+        except FileNotFoundError, NotADirectoryError:
             raise ConfigError(
                 f"{self.root} is not a run directory (no {MANIFEST_FILE}): "
                 "the organiser creates one with 'decentra init'"
-            )
+            ) from None
+        except OSError as error:
+            raise ConfigError(f"{path}: cannot be read ({error.strerror})") from None
         try:
-            return manifest_from_bytes(path.read_bytes(), str(path))
+            return manifest_from_bytes(stored, str(path))
         except ConfigError as error:
             raise ConfigError(
                 f"{error}; if this run was created by another version of decentra, export its "
@@ -310,6 +315,7 @@ def read_invites(text: str, name: str | None = None) -> list[Invite]:
         return [RunDir(path).invite(name)]
     if text and os.path.exists(path):
         return _read_invite_file(path)
+    check_permitted(path)
 
     label = f"the argument ({len(text)} characters)"
     if "/" in text or len(text) <= MAX_QUOTED_CHARS:

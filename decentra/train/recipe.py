@@ -48,7 +48,9 @@ def make_trainer(
     public = None
     earlier_sets: Mapping[str, Any] = {}
     if peer.data:
-        prepared = run.prepare_rows(peer.data, peer.sft, peer.columns, peer.eval_data, peer.earlier)
+        prepared = run.prepare_rows(
+            peer.data, peer.sft, peer.columns, peer.eval_data, peer.earlier, peer=peer
+        )
         print(prepared.report, prepared.held_out_notice, sep="\n", file=sys.stderr)
         rows = prepared.train
         held_out = prepared.held_out

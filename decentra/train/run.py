@@ -24,7 +24,7 @@ from typing import Any
 lazy from datasets import Dataset
 lazy from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-from decentra.config import ColumnMap, Manifest, RunKind
+from decentra.config import ColumnMap, Manifest, PeerConfig, RunKind
 from decentra.config.formats import describe_missing_feature
 from decentra.config.peer import NO_EVAL_DATA, EarlierData
 from decentra.config.sft import MAX_SEQUENCE_TOKENS, SFT_BATCH_SIZE, SFT_MAX_LENGTH
@@ -49,8 +49,14 @@ from decentra.models.hf.meta_model import build_meta_model, load_model_config
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, find_tokenizer_differences, load_tokenizer
 from decentra.protocol.auth.invite import is_invite
 from decentra.protocol.evaluation import FIRST_FORMAT_WITH_EARLIER_SETS
-from decentra.runs.cache import cached_manifest, missing_files, model_folder, run_state_dir
-from decentra.runs.chats import check_allows_chats
+from decentra.runs.cache import (
+    cached_manifest,
+    missing_files,
+    model_folder,
+    peers_folder,
+    run_state_dir,
+)
+from decentra.runs.chats import check_allows_chats, read_unlearnable
 from decentra.runs.loading import (
     add_run_adapter,
     has_explicit_precision,
@@ -60,6 +66,8 @@ from decentra.runs.loading import (
     plan_process,
     print_plan,
 )
+from decentra.runs.peer_progress import has_trained
+from decentra.runs.peer_state import state_dir
 from decentra.runs.run_dir import RunDir, read_invite
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
@@ -71,8 +79,8 @@ from decentra.train.rows.inspection import count_max_tokens, is_prepared
 from decentra.train.rows.preparation import (
     PreparedRows,
     check_rows_fit,
+    prepare_peers,
     prepare_rows,
-    with_validation_rows,
 )
 lazy from decentra.models.hf.types import Model
 
@@ -219,26 +227,35 @@ class Run:
         columns: ColumnMap | None = None,
         eval_data: Sequence[str | Path] = (),
         earlier: Sequence[EarlierData] = (),
+        *,
+        peer: PeerConfig | None = None,
     ) -> PreparedRows:
         """Reads, tokenizes and packs this peer's data, and holds out a part for validation.
 
         The loss is computed only on assistant turns and completions, including their EOS token,
         unless `assistant_only_loss` is False. For plain text, it is computed on all tokens.
 
+        A row that fails a check is left out. More than a few such rows are an error, unless
+        `columns` has `bad_rows="skip"` or the peer has already trained in this run.
+
         Args:
             data: Files, directories, datasets from `save_to_disk`, or Hugging Face Hub IDs.
             overrides: This peer's `trl.SFTConfig` arguments, as in `arguments`.
-            columns: The role of each column, for a table that is not in a recognised format.
+            columns: The role of each column, for a table that is not in a recognised format, and
+                the options for rows that fail a check.
             eval_data: Separate validation data, or `["none"]` to disable validation. If it is
-                given, or if the run is meant to memorise its data, no rows are held out.
+                given, or if the run is meant to memorise its data, no rows are held out. Its rows
+                are not trained on, unless the run memorises its data.
             earlier: The data of earlier versions of the model, from `PeerConfig.earlier`. Their
                 validation rows become `earlier_sets`, and are not trained on unless the run
                 memorises its data.
+            peer: The settings that locate this peer's state directory. By default, the directories
+                of all peers of this run on this machine are checked for earlier training.
 
         Raises:
             ConfigError: An argument is invalid, or the run does not allow chats or earlier data.
-            DataError: The data cannot be read, no row is usable, or a row exceeds the model's
-                context length and no `max_length` is set.
+            DataError: The data cannot be read, more than a few rows fail, or a row exceeds the
+                model's context length and no `max_length` is set.
             IntegrityError: The tokenizer or the chat template exceeds its resource limits.
         """
         if earlier and self.manifest.format < FIRST_FORMAT_WITH_EARLIER_SETS:
@@ -251,6 +268,8 @@ class Run:
         check_is_one_split(
             [*eval_data, *(path for earlier_set in earlier for path in earlier_set.eval_data)]
         )
+        if self._has_trained(peer):  # An upgrade with stricter checks must not hold up the run.
+            columns = (columns or ColumnMap()).model_copy(update={"bad_rows": "skip"})
         memorises = self.manifest.memorise
         prepared = prepare_rows(
             data,
@@ -258,22 +277,46 @@ class Run:
             self.folder,
             columns,
             holds_out=not eval_data and not memorises,
+            eval_data=() if NO_EVAL_DATA in eval_data else eval_data,
             earlier=earlier,
             memorises=memorises,
         )
         self.check_rows(prepared, overrides)
         if prepared.has_earlier_text and "max_length" not in overrides:
             self._check_has_parents_windows(encoder)
-        if not eval_data or NO_EVAL_DATA in eval_data:
-            return prepared
-        validation = prepare_rows(eval_data, encoder, self.folder, columns, holds_out=False)
-        return with_validation_rows(prepared, validation)
+        return prepared
+
+    @activity.step("preparing the rows")
+    def prepare_peers(
+        self,
+        data: Mapping[str, str | Path],
+        test_data: Sequence[str | Path],
+        overrides: Mapping[str, Any],
+        columns: ColumnMap | None = None,
+    ) -> dict[str, PreparedRows]:
+        """Like `prepare_rows` for each simulated peer, without any peer's held-out or test rows."""
+        if self.manifest.memorise:
+            return {name: self.prepare_rows([data[name]], overrides, columns) for name in data}
+        check_is_one_split(test_data)
+        encoder = self.row_encoder(overrides)
+        prepared = prepare_peers(data, test_data, encoder, self.folder, columns)
+        for rows in prepared.values():
+            self.check_rows(rows, overrides)
+        return prepared
+
+    def _has_trained(self, peer: PeerConfig | None) -> bool:
+        if not self.invite:
+            return False
+        run_id = self.manifest.run_id()
+        roots = peers_folder(run_id).glob("*") if peer is None else [state_dir(run_id, peer)]
+        return any(has_trained(root, run_id) for root in roots)
 
     def row_encoder(self, overrides: Mapping[str, Any]) -> RowEncoder:
         """Returns the encoder that `prepare_rows` uses. See that method for the possible errors."""
         arguments = self._merge_arguments(None, overrides)
         vocab_size = self.manifest.model.size.vocab_size
         encoder = make_encoder(self.tokenizer(), arguments, self.folder, vocab_size)
+        encoder = replace(encoder, untrained_tokens=read_unlearnable(self.manifest, self.folder))
         if self.manifest.has_dynamic_length(overrides):
             window_tokens = encoder.max_length
             return replace(
@@ -507,9 +550,9 @@ def open_local_run(source: RunDir, *, with_weights: bool) -> Iterator[Run]:
     manifest = source.manifest()
     _check_is_recipe(manifest)
     names = files_to_fetch(manifest) if with_weights else small_files_to_fetch(manifest)
-    state_dir = run_state_dir(manifest.run_id())
-    create_private_dir(state_dir)
-    with TemporaryDirectory(dir=state_dir) as scratch:
+    root = run_state_dir(manifest.run_id())
+    create_private_dir(root)
+    with TemporaryDirectory(dir=root) as scratch:
         folder = Path(scratch) / "model"
         for name in names:
             (folder / name).parent.mkdir(parents=True, exist_ok=True)

@@ -13,6 +13,7 @@ from tests.support.tokenizer import train_tokenizer
 
 EOS = "<|endoftext|>"
 STOP_TOKENS = [EOS, "<|im_end|>", "<|eot_id|>", "<end_of_turn>", "<|end|>", "<|user|>"]
+OWN_STOP_TOKENS = {"gptoss": [EOS, "<|return|>", "<|call|>"]}  # Its <|end|> ends only a channel.
 TOKENIZER_JSON = train_tokenizer()
 
 
@@ -28,4 +29,4 @@ def encoder_of(family: str) -> RowEncoder:
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<s>", eos_token=EOS)
     file = Path(trl.__file__).with_name("chat_templates") / f"{family}.jinja"
     tokenizer.chat_template = PLAIN_TEMPLATE if family == "plain" else file.read_text()
-    return RowEncoder(tokenizer, STOP_TOKENS)
+    return RowEncoder(tokenizer, OWN_STOP_TOKENS.get(family, STOP_TOKENS))

@@ -13,7 +13,9 @@ from tempfile import TemporaryDirectory
 lazy from datasets import load_dataset_builder
 
 from decentra.config import ColumnMap
+from decentra.config.columns import get_roles
 from decentra.data.file_types import get_suffix
+from decentra.data.files import check_not_pointer
 from decentra.data.readers.arrow import decode_table, read_arrow, read_dataset, read_parquet
 from decentra.data.readers.delimited import read_delimited
 from decentra.data.readers.json_rows import read_json, read_json_lines
@@ -77,12 +79,13 @@ def read_raw_rows(
         problem = "no such file or folder, and no dataset on the Hugging Face Hub"
     with map_errors(path, problem):
         if path.is_file():
+            check_not_pointer(path)
             read = _READERS[get_suffix(path)]
         elif path.is_dir() or not os.path.lexists(path):
             read = read_dataset
         else:  # Reading from a pipe would block.
             raise DataError(f"{path}: not a regular file; save its contents to a file first")
-        for location, row in read(DataFile(path, split, report, columns)):
+        for location, row in read(DataFile(path, split, report, get_roles(columns))):
             if isinstance(row, dict) and len(row) > MAX_COLUMNS:
                 raise DataError(
                     f"{path}: {location} has {len(row):,} columns, but the limit is "

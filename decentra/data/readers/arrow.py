@@ -7,17 +7,19 @@ from itertools import chain
 from tempfile import TemporaryDirectory
 from typing import Any
 
-lazy from datasets import Dataset, load_dataset, load_from_disk
-lazy from pyarrow import JsonType
+lazy from datasets import load_dataset, load_from_disk
+lazy from pyarrow import JsonType, ipc, memory_map, types
 lazy from pyarrow.parquet import ParquetFile
 
 from decentra.data.readers.source import DataFile, RawRows
 from decentra.data.report import add_to_tally
 from decentra.data.splits import choose_split
+from decentra.data.values import NULL_OR_ABSENT
 from decentra.runtime.outages import HUB, Retrier, raise_hidden_outages
 
 BATCH_ROWS = 100
 PARQUET_BUFFER_BYTES = 1 << 20
+ARROW_FILE_MARK = b"ARROW1"
 
 
 def read_parquet(source: DataFile) -> RawRows:
@@ -28,8 +30,18 @@ def read_parquet(source: DataFile) -> RawRows:
 
 
 def read_arrow(source: DataFile) -> RawRows:
-    """Streams an Arrow file that the datasets library wrote."""
-    return _number_rows(Dataset.from_file(str(source.path)).with_format("arrow").iter(BATCH_ROWS))
+    """Streams a file in Arrow's file format, or in its stream format as datasets writes it."""
+    with memory_map(str(source.path)) as file:
+        if file.read_at(len(ARROW_FILE_MARK), 0) == ARROW_FILE_MARK:
+            reader = ipc.open_file(file)
+            batches = map(reader.get_batch, range(reader.num_record_batches))
+        else:
+            batches = ipc.open_stream(file)
+        yield from _number_rows(
+            batch.slice(start, BATCH_ROWS)
+            for batch in batches
+            for start in range(0, len(batch), BATCH_ROWS)
+        )
 
 
 def read_dataset(source: DataFile) -> RawRows:
@@ -57,8 +69,14 @@ def _number_rows(tables: Iterable[Any]) -> RawRows:
 def decode_table(table: Any) -> Iterator[dict[str, Any]]:
     """Yields the rows of an Arrow table as dicts, restoring their original Python values.
 
-    `ClassLabel` ids from the datasets library are replaced with their class names.
+    `ClassLabel` ids from the datasets library are replaced with their class names. A null inside
+    an object becomes `NULL_OR_ABSENT`.
+
+    Raises:
+        ValueError: If two columns have the same name.
     """
+    if len(set(table.schema.names)) < len(table.schema):
+        raise ValueError("two columns have the same name; rename one")
     class_names = _class_names((table.schema.metadata or {}).get(b"huggingface", b"{}"))
     for stored in table.to_pylist():
         row = {field.name: _decode_value(stored[field.name], field.type) for field in table.schema}
@@ -89,11 +107,13 @@ def _decode_class_labels(value: Any, names: list[str]) -> Any:
 def _decode_value(value: Any, arrow_type: Any) -> Any:
     if isinstance(value, str) and isinstance(arrow_type, JsonType):
         return json.loads(value)
+    if isinstance(value, list) and types.is_map(arrow_type):
+        return {str(key): _decode_value(item, arrow_type.item_type) for key, item in value}
     if isinstance(value, list) and hasattr(arrow_type, "value_type"):
         return [_decode_value(item, arrow_type.value_type) for item in value]
     if isinstance(value, dict):
-        # Drop null fields. Arrow pads each struct with the keys of all other structs in the
-        # column, such as the arguments of other tools.
-        fields = [field for field in arrow_type if value[field.name] is not None]
-        return {field.name: _decode_value(value[field.name], field.type) for field in fields}
+        return {
+            field.name: NULL_OR_ABSENT if item is None else _decode_value(item, field.type)
+            for field, item in zip(arrow_type, value.values(), strict=True)
+        }
     return value

@@ -11,9 +11,9 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from decentra.data.chats import UnusableRow, is_chat
+from decentra.data.chats import is_chat
 from decentra.data.columns import is_header
-from decentra.data.normalize import MAX_ROW_CHARACTERS, TOO_LONG, find_format
+from decentra.data.normalize import MAX_ROW_CHARACTERS, TOO_LONG, LossyRow, find_format
 from decentra.data.readers.source import DataFile, RawRows
 from decentra.data.readers.text import (
     PASSAGE_CHARACTERS,
@@ -21,6 +21,8 @@ from decentra.data.readers.text import (
     read_lines,
     read_passages,
 )
+from decentra.data.skipping import UnusableRow
+from decentra.data.values import StrictDecoder
 from decentra.errors import DataError
 
 MAX_OBJECT_CHARACTERS = 250_000_000
@@ -56,21 +58,23 @@ def _has_json_lines(path: Path) -> bool:
 
 
 def _parse_lines(path: Path) -> RawRows:
+    decoder = StrictDecoder()
     for number, line in enumerate(read_lines(path), start=1):
         if not line.strip():
             continue
         try:
-            row = json.loads(line.rstrip().removesuffix(","))  # Lines copied from an array.
+            row = decoder.decode(line.rstrip().removesuffix(","))  # Lines copied from an array.
         except ValueError:
             row = UnusableRow("the line is not valid JSON")
         except RecursionError:
             row = UnusableRow("lists or objects are nested too deeply")
-        yield f"line {number}", row
+        problem = decoder.pop_problem()
+        yield f"line {number}", LossyRow(row, problem) if problem else row
 
 
 def _read_values(path: Path) -> Iterator[Any]:
     """Streams a sequence of JSON values, and replaces each top-level array by its elements."""
-    decoder = json.JSONDecoder()
+    decoder = StrictDecoder()
     passages = read_passages(path)
     text = ""
     position = num_rows = 0
@@ -91,7 +95,8 @@ def _read_values(path: Path) -> Iterator[Any]:
             problem = f"invalid JSON after {num_rows} rows: {error.msg}, at {excerpt!r}"
         else:
             num_rows += 1
-            yield value
+            loss = decoder.pop_problem()
+            yield LossyRow(value, loss) if loss else value
             continue
         if not may_continue:
             raise ValueError(problem)
@@ -138,9 +143,13 @@ def _is_batch(value: Any) -> bool:
 def _unwrap(rows: RawRows, source: DataFile) -> RawRows:
     """Returns the rows inside the file's only object if that is a table, and otherwise `rows`."""
     first_rows = list(islice(rows, 2))
-    if len(first_rows) == 1 and isinstance(wrapper := first_rows[0][1], dict) and wrapper:
+    only_row = first_rows[0][1] if len(first_rows) == 1 else None
+    wrapper = only_row.raw if isinstance(only_row, LossyRow) else only_row
+    if isinstance(wrapper, dict) and wrapper:
         for find_rows in (_rows_from_wrapper, _rows_from_lists, _rows_from_objects):
             if (inner_rows := find_rows(wrapper, source)) is not None:
+                if isinstance(only_row, LossyRow):  # Any of its rows may be affected.
+                    raise ValueError(only_row.reason)
                 return _expand_frames(_number_rows(inner_rows), source)
     return _expand_frames(chain(first_rows, rows), source)
 

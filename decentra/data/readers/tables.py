@@ -10,10 +10,11 @@ from collections.abc import Iterable, Sequence
 from statistics import median_low
 
 from decentra.config import ColumnMap
-from decentra.data.chats import UnusableRow, looks_like_chat
+from decentra.data.chats import looks_like_chat
 from decentra.data.columns import find_trained, is_header
 from decentra.data.normalize import find_column, find_format
 from decentra.data.readers.source import DataFile, RawRows
+from decentra.data.skipping import UnusableRow
 from decentra.errors import DataError
 
 MAX_TITLE_ROWS = 30

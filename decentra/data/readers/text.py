@@ -9,6 +9,7 @@ lazy from fsspec.implementations.local import LocalFileSystem
 lazy from fsspec.utils import infer_compression
 
 from decentra.data.file_types import COMPRESSED_SUFFIXES
+from decentra.data.files import UnreadableData
 from decentra.data.normalize import MAX_ROW_CHARACTERS, TOO_LONG
 from decentra.data.readers.source import map_errors
 from decentra.errors import DataError
@@ -61,7 +62,9 @@ def read_line_parts(path: Path, max_characters: int) -> Iterator[str]:
     with TextIOWrapper(open_file(), codec, errors="surrogateescape") as text:
         while line := text.readline(max_characters):
             if problem := _find_problem(line):
-                raise DataError(f"{path}: line {line_number} {problem}")
+                is_binary = "\0" in line
+                error_type = DataError if is_binary else UnreadableData
+                raise error_type(f"{path}: line {line_number} {problem}")
             yield line.removeprefix("\ufeff")  # Concatenated files contain multiple BOMs.
             line_number += line.endswith("\n")
 

@@ -12,7 +12,6 @@ lazy from openpyxl.cell.read_only import EMPTY_CELL
 lazy from openpyxl.reader.excel import ExcelReader
 lazy from openpyxl.utils import column_index_from_string
 
-from decentra.data.chats import UnusableRow
 from decentra.data.columns import find_trained
 from decentra.data.readers.cells import cell_to_text
 from decentra.data.readers.source import DataFile, RawRows
@@ -25,6 +24,7 @@ from decentra.data.readers.tables import (
     to_rows,
 )
 from decentra.data.report import add_to_tally
+from decentra.data.skipping import UnusableRow
 from decentra.data.splits import find_evaluation_files
 from decentra.errors import DataError
 

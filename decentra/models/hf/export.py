@@ -44,6 +44,7 @@ _NOT_EXPORTED = (
     sanitiser.CHECKPOINT_FORMAT_FILE,
     sanitiser.HELD_OUT_FILE,
     sanitiser.PARENTS_FILE,
+    sanitiser.UNTRAINED_TOKENS_FILE,
 )
 
 

@@ -8,6 +8,7 @@ lazy from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 lazy from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 lazy from transformers.convert_slow_tokenizer import bytes_to_unicode
 
+from decentra.data.files import check_permitted
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
 from decentra.hub.download import resolve_model
@@ -60,6 +61,7 @@ def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> PreTrainedTo
 
 def _load(source: str | Path) -> PreTrainedTokenizerBase:
     path = Path(source).expanduser()
+    check_permitted(path)
     if not path.is_file():
         if path.suffix == ".json":
             raise ConfigError(f"--tokenizer {source}: no such file")

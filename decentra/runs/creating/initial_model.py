@@ -17,11 +17,17 @@ from typing import TYPE_CHECKING, Any
 lazy from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerBase
 lazy from trl.chat_template_utils import get_chat_template_end_of_turn_token_id
 
+from decentra.data.files import check_permitted
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
 from decentra.hub.download import download_extras, resolve_model
 from decentra.hub.files import CONFIG_FILE, INDEX_FILE, PROVENANCE_FILES, TensorFiles, read_json
-from decentra.hub.sanitiser import GENERATION_CONFIG, TEMPLATE_FILE, TOKENIZER_CONFIG
+from decentra.hub.sanitiser import (
+    GENERATION_CONFIG,
+    TEMPLATE_FILE,
+    TOKENIZER_CONFIG,
+    UNTRAINED_TOKENS_FILE,
+)
 from decentra.models.hf import pretrained
 from decentra.models.hf.architecture import check_has_plain_head
 from decentra.models.hf.gguf_tokenizer import describe_serving_limits
@@ -34,7 +40,7 @@ from decentra.models.hf.tokenizer import (
     load_tokenizer,
     tokenizer_files,
 )
-from decentra.models.hf.untrained_tokens import is_untrained
+from decentra.models.hf.untrained_tokens import find_untrained
 from decentra.models.scratch import check_keys, make_config
 from decentra.runtime import activity
 
@@ -55,14 +61,15 @@ class InitialModel:
         folder: The checkpoint folder, or None for random initialization. For an adapter run on a
             Hub model, the folder may not contain the weights.
         hub: The model's `name@commit` on the Hub, or None for other models.
-        end_of_turn: The token with which a pretrained model must end its answers, if it has one.
+        has_untrained_end_of_turn: Whether the model cannot end an answer unless its output layer
+            is trained.
     """
 
     config: PreTrainedConfig
     files: Mapping[str, bytes | Path]
     folder: Path | None = None
     hub: str | None = None
-    end_of_turn: int | None = None
+    has_untrained_end_of_turn: bool = False
 
 
 # ---------------------------------------------------------------- pretrained models
@@ -109,17 +116,20 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
         files[TOKENIZER_CONFIG] = json.dumps(class_override).encode()
     if hub is None and not is_full:
         files |= _weight_files(source)
-    base = InitialModel(config, files, source, hub, _checked_end_of_turn(meta_model, tokenizer))
+    end_of_turn = _checked_end_of_turn(meta_model, tokenizer)
+    candidates = set(tokenizer.added_tokens_decoder)
+    if end_of_turn is not None:
+        candidates.add(end_of_turn)
+    if untrained := find_untrained(candidates, meta_model, source, hub):
+        files[UNTRAINED_TOKENS_FILE] = json.dumps(untrained).encode()
     if hub is not None:
         download_extras(source, hub, PROVENANCE_FILES)
-    return base
+    return InitialModel(config, files, source, hub, end_of_turn in untrained)
 
 
-def has_untrained_end_of_turn(base: InitialModel, meta_model: PreTrainedModel) -> bool:
+def has_untrained_end_of_turn(base: InitialModel, _meta_model: PreTrainedModel) -> bool:
     """Returns whether the model cannot end an answer unless its output layer is trained."""
-    if base.folder is None or base.end_of_turn is None:
-        return False
-    return is_untrained(base.end_of_turn, meta_model, base.folder, base.hub)
+    return base.has_untrained_end_of_turn
 
 
 def _checked_end_of_turn(
@@ -197,6 +207,7 @@ def read_model_config(path: Path, changes: Mapping[str, Any]) -> dict[str, Any]:
         ConfigError: If the configuration is missing or invalid, or `changes` has an unknown key.
     """
     file = path / CONFIG_FILE if path.is_dir() else path
+    check_permitted(file)
     if not file.is_file():
         raise ConfigError(f"--config {path}: no such file; pass a transformers config.json")
     values = {key: value for key, value in read_json(file).items() if key not in _CHECKPOINT_KEYS}
@@ -212,7 +223,8 @@ def new_model(
 ) -> InitialModel:
     """Returns the configuration and files for a model that is trained from scratch.
 
-    The model's EOS token is set to the tokenizer's EOS token.
+    The model's EOS token is set to the tokenizer's. It keeps its padding token only if the
+    tokenizer reserves that token for padding.
 
     Args:
         values: The run's `model.config`.
@@ -230,6 +242,10 @@ def new_model(
         _set_chat_template(tokenizer, chat_template)
     config = make_config({"vocab_size": len(tokenizer), **values})
     config.eos_token_id = tokenizer.eos_token_id
+    # The padding token's embedding gets no gradient, and a family's default may be any other token.
+    padding_ids = {tokenizer.pad_token_id} - {tokenizer.eos_token_id, tokenizer.bos_token_id}
+    if getattr(config, "pad_token_id", None) not in (None, *padding_ids):
+        config.pad_token_id = None
     _report_balancing_weight(values, config)
     check_vocabulary(tokenizer, config.vocab_size, reads_bytes=tokenizer_source is None)
 

@@ -7,8 +7,10 @@ rows only in a subprocess with CPU and memory limits (`run_with_limits`).
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice, takewhile
@@ -18,17 +20,21 @@ from typing import TYPE_CHECKING, Any, cast
 lazy from tokenizers import Encoding
 
 from decentra.config.sft import SFT_MAX_LENGTH
-from decentra.data.chats import ChatMessage, UnusableRow
+from decentra.data.chats import ChatMessage
+from decentra.data.message_schemas import is_excluded
 from decentra.data.normalize import DataRow
+from decentra.data.skipping import RejectedRow, UnusableRow, suggest_ignoring
 from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_generation_config
 from decentra.models.hf.tokenizer import check_growth, decode
+from decentra.train.rows import spelling
+from decentra.train.rows.reasoning import THINK_END, THINK_START
 from decentra.train.rows.rendering import (
     ChatLayouts,
     ChatRenderer,
-    TrainingText,
     common_prefix_length,
 )
+from decentra.train.rows.spelling import TrainingText
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -42,6 +48,7 @@ _TOKENIZER_OPTIONS = {"add_special_tokens": False, "return_attention_mask": Fals
 # A dict with `input_ids` and `labels` of equal length. Packed sequences also have `seq_lengths`.
 TokenSequence = dict[str, Any]
 _LabelledTokens = tuple[list[int], list[int]]  # Token IDs and their labels.
+_GetOffsets = Callable[[int], Any]  # Returns the start and the end of the token at an index.
 
 
 @dataclass
@@ -51,6 +58,8 @@ class EncodedRow:
     Attributes:
         sequences: The row's token sequences. Most rows produce exactly one sequence.
         skip_reason: The reason why the row was skipped, or None.
+        is_failure: Whether the row was skipped for a fault, rather than on purpose.
+        keeps_place: Whether the skipped row still counts when the data is split for validation.
         cut_reason: The reason why the row was truncated, or None.
         notes: Descriptions of any other changes made to the row.
         is_text: Whether the row is plain text. Plain text is encoded as one sequence of any
@@ -60,20 +69,27 @@ class EncodedRow:
 
     sequences: list[TokenSequence] = field(default_factory=list)
     skip_reason: str | None = None
+    is_failure: bool = False
+    keeps_place: bool = False
     cut_reason: str | None = None
     notes: list[str] = field(default_factory=list)
     is_text: bool = False
     ends_document: bool = True
 
+    @classmethod
+    def from_error(cls, error: UnusableRow) -> EncodedRow:
+        """Returns the result for a row that is skipped with this error."""
+        return cls([], str(error), error.is_failure, error.keeps_place)
+
 
 @dataclass(frozen=True)
 class RenderedRow:
-    """A row with the texts to tokenize, and either notes or the reason why it is skipped."""
+    """A row with the texts to tokenize, and either notes or its result if it is skipped."""
 
     row: DataRow
     texts: Sequence[TrainingText] = ()
     notes: Sequence[str] = ()
-    skip_reason: str | None = None
+    skipped: EncodedRow | None = None
 
     def count_characters(self) -> int:
         """Returns the total length of the texts."""
@@ -95,6 +111,7 @@ class RowEncoder:
             skipped, because they would cause an uninformative crash on a GPU.
         joins_documents: Whether a plain-text window may continue into the next document.
         is_packing: Whether short sequences are packed together, without being split.
+        untrained_tokens: The IDs of the tokens that the model cannot learn to write.
     """
 
     tokenizer: PreTrainedTokenizerBase
@@ -106,6 +123,7 @@ class RowEncoder:
     joins_documents: bool = True
     is_packing: bool = False
     max_window_tokens: int | None = None
+    untrained_tokens: frozenset[int] = frozenset()
 
     @property
     def window_tokens(self) -> int | None:
@@ -123,12 +141,13 @@ class RowEncoder:
     def render(self, row: DataRow) -> RenderedRow:
         """Performs the first half of `encode`, which applies the chat template."""
         if row.skip_reason is not None:
-            return RenderedRow(row, skip_reason=row.skip_reason)
+            skipped = EncodedRow([], row.skip_reason, row.is_failure, bool(row.withheld_values))
+            return RenderedRow(row, skipped=skipped)
         try:
-            texts, notes = self._render_chat(row.values) if row.is_chat else self._render_text(row)
+            texts, notes = self._render_chat(row) if row.is_chat else self._render_text(row)
         except UnusableRow as error:
-            return RenderedRow(row, skip_reason=str(error))
-        return RenderedRow(row, texts, notes)
+            return RenderedRow(row, skipped=EncodedRow.from_error(error))
+        return RenderedRow(row, list(map(spelling.unescape, texts)), notes)
 
     def encode_rendered(self, batch: Sequence[RenderedRow]) -> list[EncodedRow]:
         """Performs the second half of `encode` for several rows, in one call of the tokenizer."""
@@ -137,9 +156,17 @@ class RowEncoder:
 
     def _finish(self, rendered: RenderedRow, sequences: list[_LabelledTokens]) -> EncodedRow:
         """Adds a document's special tokens, and truncates and checks the row's sequences."""
-        if rendered.skip_reason is not None:
-            return EncodedRow(skip_reason=rendered.skip_reason)
+        if rendered.skipped is not None:
+            return rendered.skipped
         row = rendered.row
+        try:
+            sequences = [
+                self._tokenize_spelt(text) if text.spelt else sequence
+                for text, sequence in zip(rendered.texts, sequences, strict=True)
+            ]
+            self._check_can_be_learned(rendered, sequences)
+        except UnusableRow as error:
+            return EncodedRow.from_error(error)
         if not row.is_chat:
             sequences = [self._add_special_tokens(row, *sequences[0])]
 
@@ -157,7 +184,7 @@ class RowEncoder:
                 tokens = tokens[window]
                 labels = labels[window]
             if self.vocab_size is not None and max(tokens, default=0) >= self.vocab_size:
-                return EncodedRow(skip_reason="a token ID outside the model's vocabulary")
+                return EncodedRow([], "a token ID outside the model's vocabulary", is_failure=True)
             # The first token is never predicted, so its label does not contribute to the loss.
             if any(label != IGNORED_LABEL for label in labels[:0:-1]):
                 encoded.sequences.append({"input_ids": tokens, "labels": labels})
@@ -168,6 +195,30 @@ class RowEncoder:
             return EncodedRow(skip_reason=f"no answer within {self.describe_limit()}")
         return EncodedRow(skip_reason="no tokens to train on")
 
+    def _check_can_be_learned(
+        self, rendered: RenderedRow, sequences: list[_LabelledTokens]
+    ) -> None:
+        """Raises RejectedRow if the model could never write one of the row's answers."""
+        if "text" in rendered.row.values or not self._unlearnable_ids:
+            return
+        for text, (_, labels) in zip(rendered.texts, sequences, strict=True):
+            token_ids = sorted(self._unlearnable_ids.intersection(labels))
+            for name in self.tokenizer.convert_ids_to_tokens(token_ids):
+                if rendered.row.ignores(name):
+                    continue
+                if name != self.tokenizer.unk_token:
+                    raise RejectedRow(
+                        f"an answer has the token {name!r:.80}, which the model has never learned "
+                        "to write and an adapter cannot teach it; use a model that knows it, or "
+                        "train the output layer with 'init --full' (for an MoE, also --shared). "
+                        f"To train anyway, pass {suggest_ignoring([name])}"
+                    )
+                if name not in text.text:
+                    raise RejectedRow(
+                        f"an answer has characters that the tokenizer encodes as {name!r:.80}; "
+                        f"to train on that token, pass {suggest_ignoring([name])}"
+                    )
+
     def encode_prefix(self, text: str, *, is_chat: bool) -> list[int]:
         """Returns the leading token IDs of a row that starts with this text or rendered chat.
 
@@ -175,8 +226,11 @@ class RowEncoder:
         omitted if the tokenizer would merge it into the next token.
         """
         extended_text = f"{text}the" if text[-1:].isspace() else text
-        spans = [(len(text), len(extended_text))]
-        [(tokens, labels)] = self._tokenize([TrainingText(extended_text, spans)])
+        extended = spelling.unescape(TrainingText(extended_text, [(len(text), len(extended_text))]))
+        [(tokens, labels)] = self._tokenize([extended])
+        if extended.spelt:
+            with suppress(UnusableRow):
+                tokens, labels = self._tokenize_spelt(extended)
         tokens = tokens[: labels.count(IGNORED_LABEL)]
         has_bos = tokens[: len(self._bos_ids)] == self._bos_ids
         return tokens if is_chat or has_bos else self._bos_ids + tokens
@@ -185,32 +239,59 @@ class RowEncoder:
         """Returns the description of the length limit used in skip and truncation reasons."""
         return f"{self.max_length} tokens; set the limit with --sft max_length=N"
 
-    def _render_chat(self, row: dict[str, Any]) -> tuple[list[TrainingText], list[str]]:
+    def _render_chat(self, row: DataRow) -> tuple[list[TrainingText], list[str]]:
         if not self.tokenizer.chat_template:
             raise UnusableRow("a chat, but the run has no chat template; expected plain text")
-        variables = {"tools": row.get("tools")} | (row.get("chat_template_kwargs") or {})
+        values = row.values
+        num_prompt_messages = len(values.get("prompt", []))
+        chat = values.get("messages") or values["prompt"] + values["completion"]
+        if not self.is_answers_only and any(
+            turn["role"] == "assistant" and is_excluded(turn) for turn in chat
+        ):
+            raise RejectedRow("an answer is excluded by a flag, but assistant_only_loss is off")
+        notes = []
+        tools = values.get("tools")
+        if self._spells_delimiter(chat) or (tools and self.delimiters.search(str(tools))):
+            trimmed = self._without_delimiters(chat)
+            if trimmed != chat:
+                notes.append("a start or end token around the text is left to the chat template")
+            chat, tools = spelling.escape([trimmed, tools], self.delimiters)
+
+        variables = {"tools": tools} | (values.get("chat_template_kwargs") or {})
         renderer = ChatRenderer(self.tokenizer, self.stop_tokens, variables, self._chat_layouts)
+        renderer.ignores = row.ignores
         if self.max_length is not None and not self.keeps_end:
             renderer.max_characters = MAX_CHARACTERS_PER_TOKEN * self.max_length
-        prompt = row.get("prompt", [])
-        turns = [self._without_eos(turn) for turn in row.get("messages") or row["completion"]]
-        texts = renderer.render(prompt + turns, len(prompt))
-        return texts, sorted(renderer.notes)
+        texts = renderer.render(chat, num_prompt_messages)
+        return texts, [*notes, *sorted(renderer.notes)]
 
-    def _without_eos(self, message: ChatMessage) -> ChatMessage:
-        """Removes a trailing EOS token from an answer, because the renderer adds a stop token."""
-        content = message.get("content", "").rstrip()
-        eos_token = self.tokenizer.eos_token
-        if message["role"] == "assistant" and eos_token and content.endswith(eos_token):
-            return message | {"content": content.removesuffix(eos_token)}
-        return message
+    def _spells_delimiter(self, chat: list[ChatMessage]) -> bool:
+        return any(self.delimiters.search(str(value)) for turn in chat for value in turn.values())
+
+    def _without_delimiters(self, chat: list[ChatMessage]) -> list[ChatMessage]:
+        """Removes a BOS token before the chat, and a stop token at the end of each answer."""
+        trimmed = []
+        for index, message in enumerate(chat):
+            content = original = message.get("content", "")
+            if index == 0 and self.tokenizer.bos_token:
+                content = content.removeprefix(self.tokenizer.bos_token)
+            if message["role"] == "assistant":
+                stops = (token for token in self.stop_tokens if content.rstrip().endswith(token))
+                if stop := next(stops, None):
+                    content = content.rstrip().removesuffix(stop)
+            trimmed.append(message if content == original else message | {"content": content})
+        return trimmed
 
     def _render_text(self, row: DataRow) -> tuple[list[TrainingText], list[str]]:
         """Returns the text of a document or a prompt-completion pair, and the notes on the row."""
         prompt = row.values.get("prompt", "")
-        text = prompt + (row.values.get("text") or row.values["completion"])
-        if text.rstrip().endswith(tuple(self.stop_tokens)):  # The text is a pre-rendered chat.
-            text = text.rstrip()
+        body = row.values.get("text") or row.values["completion"]
+        stop = next((token for token in self.stop_tokens if body.rstrip().endswith(token)), "")
+        if stop:  # The text is a pre-rendered chat.
+            body = body.rstrip().removesuffix(stop)
+        if "completion" in row.values and not self.delimiters.search(prompt):
+            body = spelling.escape(body, self._stop_names)
+        text = prompt + body + stop
         notes = [] if self.stop_tokens else ["no EOS token is appended, since the model has none"]
         return [TrainingText(text, [(len(prompt), len(text))])], notes
 
@@ -234,6 +315,33 @@ class RowEncoder:
         return {}
 
     @cached_property
+    def delimiters(self) -> re.Pattern[str]:
+        """Finds stop, BOS and padding tokens, and the special tokens around messages."""
+        renderer = ChatRenderer(self.tokenizer, self.stop_tokens, {})
+        frame = renderer.render_frame() if self.tokenizer.chat_template else ""
+        added_tokens = self.tokenizer.added_tokens_decoder.values()
+        names = {
+            token.content for token in added_tokens if token.special and token.content in frame
+        }
+        names.update(
+            filter(
+                None, (self.tokenizer.bos_token, self.tokenizer.pad_token, self.tokenizer.unk_token)
+            )
+        )
+        return spelling.compile_names({*names, *self.stop_tokens} - {THINK_START, THINK_END})
+
+    @cached_property
+    def _stop_names(self) -> re.Pattern[str]:
+        return spelling.compile_names(self.stop_tokens)
+
+    @cached_property
+    def _unlearnable_ids(self) -> frozenset[int]:
+        """The untrained tokens and the unknown token, except for those that end answers."""
+        stop_ids = self.tokenizer.convert_tokens_to_ids(list(self.stop_tokens))
+        unk_ids = [] if self.tokenizer.unk_token is None else [self.tokenizer.unk_token_id]
+        return self.untrained_tokens.union(unk_ids).difference(cast(list[int], stop_ids))
+
+    @cached_property
     def _bos_ids(self) -> list[int]:
         """The token IDs that the tokenizer prepends to a text.
 
@@ -254,15 +362,19 @@ class RowEncoder:
         if fill_token and any(fill_token in string for string in strings):
             return [self._tokenize_alone(text) for text in texts]
         batch: Any = self.tokenizer(strings, **_TOKENIZER_OPTIONS)
-        encodings = batch.encodings or [None] * len(texts)
-        return list(map(self._label, texts, batch["input_ids"], encodings, strict=True))
+        offsets = map(_get_offsets, batch.encodings or [None] * len(texts))
+        return list(map(self._label, texts, batch["input_ids"], offsets, strict=True))
 
     def _tokenize_alone(self, text: TrainingText) -> _LabelledTokens:
         result: Any = self.tokenizer(text.text, **_TOKENIZER_OPTIONS)
-        return self._label(text, result["input_ids"], (result.encodings or [None])[0])
+        return self._label(text, result["input_ids"], _get_offsets((result.encodings or [None])[0]))
+
+    def _tokenize_spelt(self, text: TrainingText) -> _LabelledTokens:
+        tokens, offsets = spelling.encode_as_text(self.tokenizer, text)
+        return self._label(text, tokens, offsets.__getitem__)
 
     def _label(
-        self, text: TrainingText, tokens: list[int], encoding: Encoding | None
+        self, text: TrainingText, tokens: list[int], get_offsets: _GetOffsets | None
     ) -> _LabelledTokens:
         check_growth("the tokenizer", len(text.text), len(tokens))
 
@@ -272,8 +384,8 @@ class RowEncoder:
 
         labels = [IGNORED_LABEL] * len(tokens)
         for start, end in text.spans:
-            if encoding is not None:  # Only fast tokenizers know the offsets of their tokens.
-                span = _find_tokens(encoding, start, end)
+            if get_offsets is not None:  # Only fast tokenizers know the offsets of their tokens.
+                span = _find_tokens(get_offsets, len(tokens), start, end)
             else:
                 span = slice(count_tokens_before(start), count_tokens_before(end))
             labels[span] = tokens[span]
@@ -336,10 +448,14 @@ def _find_stop_tokens(tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[
     return [token for token in dict.fromkeys(tokens) if token]
 
 
-def _find_tokens(encoding: Encoding, start: int, end: int) -> slice:
+def _get_offsets(encoding: Encoding | None) -> _GetOffsets | None:
+    # Unlike `offsets`, this converts no other tokens.
+    return None if encoding is None else encoding.token_to_chars
+
+
+def _find_tokens(get_offsets: _GetOffsets, num_tokens: int, start: int, end: int) -> slice:
     """Returns the slice of tokens that overlap the character range from `start` to `end`."""
-    indices = range(len(encoding))
-    get_offsets: Any = encoding.token_to_chars  # Unlike `offsets`, this converts no other tokens.
+    indices = range(num_tokens)
     first = bisect_right(indices, start, key=lambda index: get_offsets(index)[1])
     last = bisect_left(indices, end, key=lambda index: get_offsets(index)[0])
     return slice(first, last)

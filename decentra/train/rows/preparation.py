@@ -8,6 +8,8 @@ window of a document.
 The split does not depend on the run, so the data of an earlier version of the model yields the rows
 that this version held out. These form an *earlier set*, which is validated and never trained on.
 
+No piece is trained on if it has the key or the tokens of a validation piece.
+
 The tokens are stored in an anonymous temporary file, which other users cannot open and which is
 deleted when the process exits or is killed. Only a few numbers per row are kept in memory.
 
@@ -31,6 +33,7 @@ lazy import pyarrow as pa
 lazy from datasets import Dataset, concatenate_datasets
 
 from decentra.config import ColumnMap
+from decentra.config.columns import skips_bad_rows
 from decentra.config.peer import EarlierData
 from decentra.config.prompt_format import PromptFormat, most_common_format
 from decentra.data.normalize import DataRow
@@ -43,6 +46,7 @@ from decentra.train.rows.batches import encode_rows
 from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
 from decentra.train.rows.inspection import count_tokens
 from decentra.train.rows.order import hash_value, read_column, spread_copies
+from decentra.train.rows.overlap import ValidationPieces
 from decentra.train.rows.packing import cut_into_pieces, make_batches, pack, pack_pieces
 from decentra.train.rows.prompts import count_formats, has_chats
 from decentra.train.rows.token_files import map_tokens, releasing_pages
@@ -96,6 +100,7 @@ class _Pieces:
         example: The first usable row.
         formats: The number of usable rows in each prompt format.
         min_rows: The number of rows below which none are held out.
+        withheld_keys: The keys of the rows that are left out, but keep their place in the split.
     """
 
     table: Any
@@ -104,6 +109,12 @@ class _Pieces:
     example: TokenSequence
     formats: Counter[PromptFormat]
     min_rows: int
+    withheld_keys: NDArray[np.int64]
+
+    @property
+    def all_keys(self) -> NDArray[np.int64]:
+        """The keys of the pieces, followed by the withheld keys."""
+        return np.concatenate([self.keys_P, self.withheld_keys])
 
 
 @dataclass
@@ -113,14 +124,14 @@ class _EarlierSets:
     Attributes:
         datasets: The validation datasets, by name.
         seen_keys: The keys of all earlier data. Most of these rows have been trained on.
-        validation_keys: The keys of the rows that must not be trained on.
+        validation: The pieces that must not be trained on.
         has_split_text: Whether a set was split from plain text.
     """
 
     datasets: dict[str, Any] = field(default_factory=dict)
     has_split_text: bool = False
     seen_keys: NDArray[np.int64] = field(default_factory=lambda: np.empty(0, np.int64))
-    validation_keys: NDArray[np.int64] = field(default_factory=lambda: np.empty(0, np.int64))
+    validation: ValidationPieces = field(default_factory=ValidationPieces)
 
 
 def prepare_rows(
@@ -131,6 +142,7 @@ def prepare_rows(
     on_example: Callable[[TokenSequence], None] | None = None,
     *,
     holds_out: bool = True,
+    eval_data: Sequence[str | Path] = (),
     earlier: Sequence[EarlierData] = (),
     memorises: bool = False,
 ) -> PreparedRows:
@@ -140,57 +152,134 @@ def prepare_rows(
         data: Files, directories, or Hugging Face Hub dataset IDs.
         encoder: The row encoder with the run's tokenizer and settings.
         folder: A folder on the disk where the temporary token files should be stored.
-        columns: The role of each column, for a table that is not in a recognised format.
+        columns: The `--columns` option, with the roles of columns and the options for bad rows.
         on_example: A callback that receives the first usable row before all data has been read.
         holds_out: Whether to hold out validation rows. If False, all rows are used for training.
+        eval_data: Separate validation data, whose rows are excluded from training.
         earlier: The data of earlier versions, oldest first. Their validation rows are excluded from
             training, and only rows that they lack are held out.
-        memorises: Whether every row must be learned, so that even those are trained on.
+        memorises: Whether every row must be learned, so that validation rows are trained on too.
 
     Raises:
-        DataError: If the data cannot be read, no row is usable, or an earlier version has no
-            validation rows.
+        DataError: If the data cannot be read, more than a few rows fail, no row is left to
+            train on, or an earlier version has no validation rows.
         IntegrityError: If the template or the tokenizer exceeds its resource limits.
     """
     earlier_sets = _prepare_earlier_sets(earlier, encoder, folder, columns)
     pieces = _read_pieces(data, encoder, folder, columns, on_example)
 
-    held_out_indices = np.empty(0, np.intp)
-    notice = "no rows are held out, so there is no held-out loss"
-    if holds_out:
-        held_out_indices = _hold_out(pieces, earlier_sets.seen_keys, encoder.window_tokens)
-        notice = (
-            f"too few {'new ' if earlier else ''}rows for a held-out set, so there is no "
-            "held-out loss"
-        )
-    validation_keys = np.union1d(earlier_sets.validation_keys, pieces.keys_P[held_out_indices])
-    train_indices = np.flatnonzero(memorises | ~np.isin(pieces.keys_P, validation_keys))
-    if not len(train_indices):
-        raise DataError(
-            "no rows are left to train on, because all of them validate an earlier version. Pass "
-            "that version's training data to --earlier-data, and only its separate validation "
-            "data to --earlier-eval-data"
-        )
-    train = _pack_by_key(pieces.table, train_indices, encoder, folder).remove_columns("is_joined")
+    validation = earlier_sets.validation
     held_out = None
-    if len(held_out_indices):
-        notice = (
-            f"{len(held_out_indices)} rows are held out for validation and excluded from training. "
-            "Use --eval-data to choose other rows instead, or none"
+    notice = "no rows are held out, so there is no held-out loss"
+    if eval_data:
+        eval_pieces = _read_pieces(eval_data, encoder, folder, columns)
+        validation.add(eval_pieces.table)
+        held_out, notice = _use_for_validation(eval_pieces, encoder, folder)
+    elif holds_out:
+        indices = _hold_out(pieces, earlier_sets.seen_keys, encoder.window_tokens)
+        validation.add(pieces.table, indices)
+        held_out = _pack_held_out(pieces, indices, encoder, folder)
+        notice = _describe_held_out(len(indices), is_new=bool(earlier))
+
+    is_validated_P = validation.find(pieces.table)
+    if eval_data and is_validated_P.any():
+        effect = "trained on, since the run memorises" if memorises else "excluded from training"
+        notice += f"\n{is_validated_P.sum()} rows of --data are validation rows, and are {effect}"
+    return replace(
+        _finish(pieces, memorises | ~is_validated_P, held_out, encoder, folder),
+        held_out_notice=notice,
+        earlier_sets=earlier_sets.datasets,
+        has_earlier_text=earlier_sets.has_split_text,
+    )
+
+
+def prepare_peers(
+    data: Mapping[str, str | Path],
+    test_data: Sequence[str | Path],
+    encoder: RowEncoder,
+    folder: Path,
+    columns: ColumnMap | None = None,
+) -> dict[str, PreparedRows]:
+    """Like `prepare_rows` for each peer of a simulation, none of which trains on a scored row.
+
+    Args:
+        data: The location of each peer's data, keyed by name. Each peer holds out its own rows.
+        test_data: The locations of the test rows.
+        encoder: As for `prepare_rows`.
+        folder: As for `prepare_rows`.
+        columns: As for `prepare_rows`.
+    """
+    validation = ValidationPieces()
+    for location in test_data:
+        validation.add(_read_pieces([location], encoder, folder, columns).table)
+    splits = {}
+    for name, location in data.items():
+        pieces = _read_pieces([location], encoder, folder, columns)
+        indices = _hold_out(pieces, np.empty(0, np.int64), encoder.window_tokens)
+        validation.add(pieces.table, indices)
+        splits[name] = pieces, indices
+
+    prepared = {}
+    for name, (pieces, indices) in splits.items():
+        is_scored_P = validation.find(pieces.table)
+        notice = f"{len(indices)} held out"
+        if num_others := is_scored_P.sum() - np.isin(pieces.keys_P, pieces.keys_P[indices]).sum():
+            notice += f", {num_others} not trained on since they are test or held-out rows"
+        held_out = _pack_held_out(pieces, indices, encoder, folder)
+        rows = _finish(pieces, ~is_scored_P, held_out, encoder, folder)
+        prepared[name] = replace(rows, held_out_notice=notice)
+    return prepared
+
+
+def _finish(
+    pieces: _Pieces,
+    is_trained_P: NDArray[np.bool_],
+    held_out: Any,
+    encoder: RowEncoder,
+    folder: Path,
+) -> PreparedRows:
+    if not is_trained_P.any():
+        raise DataError(
+            "no rows are left to train on, because all of them are validation or test rows. Pass "
+            "only separate rows to --eval-data, --earlier-eval-data or --test, and an earlier "
+            "version's training data to --earlier-data. To learn rows by heart, use --memorise"
         )
-        held_out = _pack_by_key(pieces.table, held_out_indices, encoder, folder)
-        held_out = held_out.remove_columns(BOOKKEEPING_COLUMNS)
+    train = _pack_by_key(pieces.table, np.flatnonzero(is_trained_P), encoder, folder)
     return PreparedRows(
-        train=train,
+        train=train.remove_columns("is_joined"),
         held_out=held_out,
         report=pieces.report,
         example=pieces.example,
         prompt_format=most_common_format(pieces.formats),
-        held_out_notice=notice,
+        held_out_notice="",
         has_chats=has_chats(pieces.formats),
-        earlier_sets=earlier_sets.datasets,
-        has_earlier_text=earlier_sets.has_split_text,
     )
+
+
+def _pack_held_out(
+    pieces: _Pieces, indices: NDArray[np.intp], encoder: RowEncoder, folder: Path
+) -> Any:
+    if not len(indices):
+        return None
+    return _pack_by_key(pieces.table, indices, encoder, folder).remove_columns(BOOKKEEPING_COLUMNS)
+
+
+def _describe_held_out(num_rows: int, *, is_new: bool) -> str:
+    if not num_rows:
+        return f"too few {'new ' * is_new}rows for a held-out set, so there is no held-out loss"
+    return (
+        f"{num_rows} rows are held out for validation and excluded from training. "
+        "Use --eval-data to choose other rows instead, or none"
+    )
+
+
+def _use_for_validation(pieces: _Pieces, encoder: RowEncoder, folder: Path) -> tuple[Any, str]:
+    """Returns the validation set from the pieces of `--eval-data`, and a notice."""
+    rows = _pack_by_key(pieces.table, np.arange(len(pieces.keys_P)), encoder, folder)
+    notice = f"{len(rows)} rows of --eval-data are used for validation; {pieces.report}"
+    if len(rows) > MAX_VALIDATION_ROWS:
+        notice = f"a sample of {MAX_VALIDATION_ROWS} of the {notice}"
+    return _sample(rows).remove_columns(BOOKKEEPING_COLUMNS), notice
 
 
 def _read_pieces(
@@ -204,7 +293,8 @@ def _read_pieces(
     rows = read_rows(data, report, columns, needs_text=not encoder.tokenizer.chat_template)
     formats: Counter[PromptFormat] = Counter()
     encoded = count_formats(encode_rows(rows, encoder, folder), formats)
-    usable = filter_usable(encoded, report)
+    withheld_keys: list[int] = []
+    usable = filter_usable(_note_withheld(encoded, withheld_keys), report)
     first = next(usable, None)
     if first is None:
         raise DataError(f"no usable training rows; {report}")
@@ -212,12 +302,26 @@ def _read_pieces(
     if on_example is not None:
         on_example(example)
     table = store_sequences(cut_into_pieces(chain([first], usable), encoder), folder)
+    if not skips_bad_rows(columns):
+        report.check_few_failed()
 
     min_rows = MIN_ROWS_TO_HOLD_OUT
     window_tokens = encoder.window_tokens
     if window_tokens and (encoder.is_packing or (first.is_text and encoder.joins_documents)):
         min_rows = MIN_TOKENS_TO_HOLD_OUT // window_tokens
-    return _Pieces(table, read_column(table, "key"), report, example, formats, min_rows)
+    keys_P = read_column(table, "key")
+    withheld = np.array(withheld_keys, np.int64)
+    return _Pieces(table, keys_P, report, example, formats, min_rows, withheld)
+
+
+def _note_withheld(
+    rows: Iterable[tuple[DataRow, EncodedRow]], keys: list[int]
+) -> Iterator[tuple[DataRow, EncodedRow]]:
+    """Yields all rows, and appends the key of each that is skipped but keeps its place."""
+    for row, encoded in rows:
+        if encoded.keeps_place:
+            keys.append(hash_value(row.values or row.withheld_values))
+        yield row, encoded
 
 
 def _prepare_earlier_sets(
@@ -243,11 +347,11 @@ def _prepare_earlier_sets(
         activity.print_line(
             f"earlier set {version.name}: {len(rows)} rows are used for validation; {pieces.report}"
         )
-        sets.validation_keys = np.union1d(sets.validation_keys, pieces.keys_P[indices])
-        sets.seen_keys = np.union1d(sets.seen_keys, pieces.keys_P)
+        sets.validation.add(pieces.table, indices)
+        sets.seen_keys = np.union1d(sets.seen_keys, pieces.all_keys)
         if version.data and version.eval_data:
             trained = _read_pieces(version.data, encoder, folder, columns)
-            sets.seen_keys = np.union1d(sets.seen_keys, trained.keys_P)
+            sets.seen_keys = np.union1d(sets.seen_keys, trained.all_keys)
     return sets
 
 
@@ -285,21 +389,6 @@ def check_rows_fit(report: RowReport, encoder: RowEncoder, *, is_length_dynamic:
     )
 
 
-def with_validation_rows(prepared: PreparedRows, validation: PreparedRows) -> PreparedRows:
-    """Returns `prepared` with its held-out rows replaced by the rows of `validation`."""
-    rows = validation.train
-    notice = f"{len(rows)} rows of --eval-data are used for validation"
-    if len(rows) > MAX_VALIDATION_ROWS:
-        notice = f"a sample of {MAX_VALIDATION_ROWS} of the {notice}"
-    rows = _sample(rows)
-    notice += f"; {validation.report}"
-    is_trained = np.isin(read_column(rows, "key"), read_column(prepared.train, "key"))
-    if is_trained.any():
-        notice += f". {is_trained.sum()} of them are also trained on, which favours later rounds"
-    held_out = rows.remove_columns(["key", "is_packed"])
-    return replace(prepared, held_out=held_out, held_out_notice=notice)
-
-
 def filter_usable(
     rows: Iterable[tuple[DataRow, EncodedRow]], report: RowReport
 ) -> Iterator[EncodedRow]:
@@ -322,7 +411,13 @@ def filter_usable(
 
 def add_to_report(report: RowReport, origin: str, row: EncodedRow) -> None:
     """Records a row in the report, including whether it was skipped, truncated or modified."""
-    report.add(origin, skip_reason=row.skip_reason, cut_reason=row.cut_reason, notes=row.notes)
+    report.add(
+        origin,
+        skip_reason=row.skip_reason,
+        is_failure=row.is_failure,
+        cut_reason=row.cut_reason,
+        notes=row.notes,
+    )
 
 
 def _hold_out(
@@ -333,15 +428,19 @@ def _hold_out(
     The rows with the lowest keys are held out, so adding a row barely changes the split. Rows with
     `seen_keys` are ignored, because an earlier version may have been trained on them.
     """
-    sorted_keys, first_indices = np.unique(pieces.keys_P, return_index=True)
+    sorted_keys, first_indices = np.unique(pieces.all_keys, return_index=True)
     candidates = first_indices[~np.isin(sorted_keys, seen_keys)]
     if not len(candidates):
         return candidates
     is_packed = read_column(pieces.table, "is_packed")
     sizes_in_rows = np.where(is_packed, count_tokens(pieces.table) / (length or 1), 1.0)
+    # The length of a withheld row is unknown, and matters only with packing.
+    withheld_sizes = np.full(len(pieces.withheld_keys), sizes_in_rows.mean())
+    sizes_in_rows = np.concatenate([sizes_in_rows, withheld_sizes])
     cumulative_rows = np.cumsum(sizes_in_rows[candidates])
     num_rows = count_held_out_rows(math.ceil(cumulative_rows[-1]), pieces.min_rows)
-    return candidates[: np.searchsorted(cumulative_rows, num_rows, side="right")]
+    chosen = candidates[: np.searchsorted(cumulative_rows, num_rows, side="right")]
+    return chosen[chosen < len(pieces.keys_P)]
 
 
 def _pack_by_key(

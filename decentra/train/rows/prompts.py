@@ -8,13 +8,15 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
 from decentra.config.prompt_format import PromptFormat
-from decentra.data.chats import UnusableRow
 from decentra.data.normalize import DataRow
+from decentra.data.skipping import UnusableRow
 from decentra.errors import ConfigError
 from decentra.hub.limits import run_with_limits
 from decentra.models.hf.tokenizer import TEMPLATE_CPU_S, TEMPLATE_MEMORY_BYTES, Chat
 from decentra.train.rows.encoding import EncodedRow, RowEncoder
-from decentra.train.rows.rendering import ChatRenderer, has_reasoning
+from decentra.train.rows.reasoning import has_reasoning
+from decentra.train.rows.rendering import ChatRenderer
+from decentra.train.rows.spelling import escape
 
 
 def get_prompt_format(row: DataRow) -> PromptFormat:
@@ -93,7 +95,9 @@ def encode_prompt(
     if is_chat:
         chat = [{"role": "system", "content": system}] if system else []
         chat.append({"role": "user", "content": prompt})
-        text = run_within_limits(lambda: render_prompt(encoder, prompt_format, chat))
+        text = run_within_limits(
+            lambda: render_prompt(encoder, prompt_format, escape(chat, encoder.delimiters))
+        )
     tokens = run_within_limits(lambda: encoder.encode_prefix(text, is_chat=is_chat))
     if not tokens:
         raise ConfigError("the prompt has no tokens; pass at least one word")

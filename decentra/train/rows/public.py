@@ -17,6 +17,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from decentra.config import ColumnMap
+from decentra.config.columns import ALL_KEYS, FIRST_FORMAT_WITH_ROW_OPTIONS, skips_bad_rows
 from decentra.config.dataset import MAX_HELD_OUT_ROWS, DatasetSpec
 from decentra.config.prompt_format import PromptFormat, most_common_format
 from decentra.config.stages import list_datasets
@@ -80,7 +82,8 @@ class PublicRows:
 
     Raises:
         ConfigError: If the run has no public dataset, or does not allow its chats.
-        DataError: If a sampled row exceeds the model's context length and no `max_length` is set.
+        DataError: If more than a few sampled rows fail, or one exceeds the model's context length
+            and no `max_length` is set.
         IntegrityError: If the run's held-out rows are malformed.
     """
 
@@ -102,6 +105,8 @@ class PublicRows:
         report = RowReport()
         self.held_out = self._prepare_held_out(report)
         self.sample = self._find_sample(report) if self.held_out is None else self.held_out
+        if not skips_bad_rows(self._columns(self._first_dataset)):
+            _check_few_failed(report)
         self.prompt_format = most_common_format(self._formats)
         if has_chats(self._formats):
             check_allows_chats(run.manifest)
@@ -150,6 +155,13 @@ class PublicRows:
     def _datasets(self, swarm: TrainerSwarm) -> list[DatasetSpec]:
         return list_datasets(self._manifest, swarm.stage_plans or ())
 
+    def _columns(self, dataset: DatasetSpec) -> ColumnMap | None:
+        """Returns a dataset's `--columns`. An older run cannot record options, so it has all."""
+        if self._manifest.format >= FIRST_FORMAT_WITH_ROW_OPTIONS:
+            return dataset.column_map
+        options = {"ignore": (ALL_KEYS,), "nulls": "drop", "bad_rows": "skip"}
+        return (dataset.column_map or ColumnMap()).model_copy(update=options)
+
     def _has_switched(self, swarm: TrainerSwarm, dataset: DatasetSpec) -> bool:
         return self._datasets(swarm)[-1].id != dataset.id
 
@@ -176,7 +188,8 @@ class PublicRows:
         if not is_first:
             activity.print_line(f"this peer now reads {datasets[-1].describe()}")
         held_out = HeldOutFilter(() if is_first else self._held_out_rows)
-        reader = DatasetReader(datasets[-1], location, row_filter=held_out.apply)
+        columns = self._columns(datasets[-1])
+        reader = DatasetReader(datasets[-1], location, row_filter=held_out.apply, columns=columns)
         return ShardPrefetcher(reader, self._encoder_process)
 
     def _read_shards(self, swarm: TrainerSwarm, dataset: DatasetSpec) -> Iterator[EncodedPiece]:
@@ -236,7 +249,8 @@ class PublicRows:
 
     def _read_held_out(self) -> list[DataRow]:
         if HELD_OUT_FILE in self._manifest.files:
-            return decode_held_out((self._folder / HELD_OUT_FILE).read_bytes())
+            stored = (self._folder / HELD_OUT_FILE).read_bytes()
+            return decode_held_out(stored, self._columns(self._first_dataset))
         with self._open_first_dataset() as reader:  # A run of format 11 does not store them.
             return self._read_all(reader, self._first_dataset.held_out_rows)
 
@@ -245,7 +259,8 @@ class PublicRows:
         if not self._ranks.is_first:
             return nullcontext()
         dataset = self._first_dataset
-        return closing(DatasetReader(dataset, locate(dataset, self._location)))
+        location = locate(dataset, self._location)
+        return closing(DatasetReader(dataset, location, columns=self._columns(dataset)))
 
     def _prepare_held_out(self, report: RowReport) -> Any:
         held_out = self._prepare(self._held_out_rows, report)
@@ -293,6 +308,16 @@ class PublicRows:
         return sequences.remove_columns(BOOKKEEPING_COLUMNS).select(
             range(0, len(sequences), stride)
         )
+
+
+def _check_few_failed(report: RowReport) -> None:
+    try:
+        report.check_few_failed()
+    except DataError as error:
+        raise DataError(
+            f"in a sample of the run's dataset, {error}. Only the organiser can set --columns, "
+            "with 'decentra init'"
+        ) from None
 
 
 def skip_long_rows(

@@ -8,6 +8,11 @@ Most templates only append text for each new turn, so a single text contains all
 templates rewrite earlier turns, for example to remove reasoning. In that case the chat is rendered
 as several texts, and each answer is trained in exactly one of those texts.
 
+Each rendered answer is checked against its message (`verification`). The trained text is the
+template's own. It is completed in only three ways, each of which gives the text of inference: with
+a missing stop token, with reasoning after a prompt that opens it, and with a prompt that has
+messages which the template omits once they are answered.
+
 Locating an answer takes four calls of the template. For plain chats, that is done once for each
 sequence of roles, with placeholders as the contents. A chat then needs one call, which confirms
 that the template only inserts its contents at the placeholders.
@@ -18,42 +23,50 @@ Chat templates are untrusted, so call this module only in a subprocess with CPU 
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import accumulate, chain, pairwise, product
-from typing import TYPE_CHECKING, Any
+from itertools import accumulate, chain, pairwise
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from decentra.data.chats import ChatMessage, UnusableRow
-from decentra.ids import compute_digest
+from decentra.data.chats import ChatMessage, find_template_keys
+from decentra.data.message_schemas import REASONING_KEYS, is_excluded
+from decentra.data.skipping import ExcludedRow, RejectedRow, UnusableRow, describe_unknown_keys
 from decentra.models.hf.tokenizer import MAX_ADDED_LENGTH, Chat, check_growth
 from decentra.runtime.devices import is_out_of_memory
+from decentra.train.rows import verification
+from decentra.train.rows.reasoning import THINK_END, THINK_START, split_reasoning
+from decentra.train.rows.spelling import TrainingText
+from decentra.train.rows.tool_calls import iter_call_variants
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 MAX_REASON_CHARACTERS = 200
-CALL_ID_CHARACTERS = 9
-THINK_START = "<think>"
-THINK_END = "</think>"
 
 _QUESTION = {"role": "user", "content": "?"}
 _PROBE = "~probe~"  # Placeholder content that is used to locate a message in the rendered text.
 _PLACEHOLDER = re.compile(r"_content(\d+)_")
 
 
-@dataclass(frozen=True)
-class TrainingText:
-    """A rendered text and the spans that the loss is computed on.
+class _TemplateError(UnusableRow):
+    """The template has raised an error of its own."""
 
-    Attributes:
-        text: The complete model input.
-        spans: The start and end character offsets of each span that is included in the loss.
-    """
 
-    text: str
-    spans: list[tuple[int, int]]
+class _TemplateCrash(_TemplateError):
+    """The template has failed, as it does on a value of a type that it does not expect."""
+
+
+# The first three of these errors often concern only one of the `iter_call_variants`.
+_LEAST_TELLING_FIRST = (_TemplateCrash, verification.GarbledArguments, _TemplateError, UnusableRow)
+
+
+class _Exchange(NamedTuple):
+    """A rendered answer, with everything after it, and the text that precedes it."""
+
+    context: str
+    answer: str
 
 
 @dataclass(frozen=True)
@@ -97,6 +110,7 @@ class ChatRenderer:
         variables: Additional template variables, such as `tools`.
         layouts: A cache that all renderers with this tokenizer and these stop tokens may share.
         max_characters: Rendering stops once a text exceeds this length. None means no limit.
+        ignores: Returns whether a key of a message, such as "reasoning", may have no effect.
         notes: Collects descriptions of the changes that the template makes to the row.
     """
 
@@ -105,17 +119,20 @@ class ChatRenderer:
     variables: dict[str, Any]
     layouts: ChatLayouts = field(default_factory=dict)
     max_characters: int | None = None
+    ignores: Callable[[str], bool] = lambda _key: False
     notes: set[str] = field(default_factory=set)
+    _num_rendered: int = field(default=0, init=False)  # The answers of a variant before its error.
 
     def render(self, chat: Chat, num_prompt_messages: int = 0) -> list[TrainingText]:
         """Returns the training texts for the chat's answers, with the longest text first.
 
         Args:
-            chat: The messages, as returned by `normalize_row`.
+            chat: The messages, from `normalize_row` and `spelling.escape`.
             num_prompt_messages: The number of leading messages that are excluded from the loss.
 
         Raises:
-            UnusableRow: If the chat has no answer, or the template rejects it or drops a turn.
+            UnusableRow: If the chat has no answer, or the template rejects it, drops a part of
+                it, or leaves a key without effect.
             IntegrityError: If the rendered text is far longer than the chat.
         """
         if self._is_plain(chat) and (layout := self._find_layout(chat, num_prompt_messages)):
@@ -129,17 +146,23 @@ class ChatRenderer:
     def _render_each_answer(self, chat: Chat, num_prompt_messages: int) -> list[TrainingText]:
         answers = [index for index in _find_answers(chat) if index >= num_prompt_messages]
         if not answers:
-            raise UnusableRow("no answer from the assistant")
+            raise ExcludedRow("no answer from the assistant")
         chat = [self._with_reasoning_field(message) for message in chat]
 
         errors = []
-        for variant in _tool_call_variants(chat):
+        for variant in iter_call_variants(chat):
             self.notes.clear()
+            self._num_rendered = 0
             try:
-                return self._render_answers(variant, answers)
+                texts = self._render_answers(variant, answers)
             except UnusableRow as error:
-                errors.append(error)
-        raise errors[0]
+                rank = [isinstance(error, kind) for kind in _LEAST_TELLING_FIRST].index(True)
+                errors.append(((self._num_rendered, error.keeps_place, rank), error))
+            else:
+                self._check_keys_are_used(variant[: answers[-1] + 1])
+                return texts
+        # The real cause is the error of the variant that got furthest. Later ones have valid IDs.
+        raise max(reversed(errors), key=lambda ranked: ranked[0])[1]
 
     def render_prompt(self, chat: Chat, *, may_reason: bool) -> str:
         """Returns the prompt for the chat's next answer. Raises the same exceptions as `render`.
@@ -155,13 +178,22 @@ class ChatRenderer:
             return self._apply(chat, is_prompt=True)
         return text.rpartition(_PROBE)[0]
 
+    def render_frame(self) -> str:
+        """Returns the text that the template writes around messages of the usual roles."""
+        answer = {"role": "assistant", "content": "!"}
+        frame = ""
+        for start in ([], [{"role": "system", "content": "!"}]):
+            with suppress(UnusableRow):
+                frame += self._apply([*start, _QUESTION, answer, _QUESTION], is_prompt=True)
+        return frame
+
     def _render_answers(self, chat: Chat, answers: list[int]) -> list[TrainingText]:
         texts: list[TrainingText] = []
         num_checked = 0
         for index in answers:
-            self._check_turns(chat[: index + 1], num_checked)
+            current = self._render_answer(chat[: index + 1], num_checked)
             num_checked = index + 1
-            current = self._render_answer(chat[:index], chat[index])
+            self._num_rendered += 1
             if texts and _continues(current, texts[-1]):
                 current = TrainingText(current.text, texts.pop().spans + current.spans)
             texts.append(current)
@@ -184,7 +216,8 @@ class ChatRenderer:
             if is_out_of_memory(error):
                 raise
             reason = " ".join(str(error)[:MAX_REASON_CHARACTERS].split())
-            raise UnusableRow(f"the chat template rejects the chat: {reason}") from None
+            kind = _TemplateError if type(error).__name__ == "TemplateError" else _TemplateCrash
+            raise kind(f"the chat template rejects the chat: {reason}") from None
         assert isinstance(text, str)
         if len(text) > MAX_ADDED_LENGTH:  # Measuring the input is slow, and rarely needed.
             check_growth("the chat template", len(str([chat, variables])), len(text))
@@ -233,85 +266,132 @@ class ChatRenderer:
             )
         return ChatLayout(segments, frozenset(self.notes))
 
-    # ------------------------------------------------------------ Detecting dropped content
+    # ------------------------------------------------------------ What the template supports
 
-    def _check_turns(self, chat: Chat, num_checked: int) -> None:
-        """Raises UnusableRow if the template drops the final answer or an unchecked earlier turn.
+    def _check_keys_are_used(self, chat: Chat) -> None:
+        """Raises RejectedRow for the unknown keys without which the text would be the same."""
+        keys = {key for message in chat for key in find_template_keys(message)}
+        keys = {key for key in keys if not self.ignores(key)}
+        if not keys:
+            return
+        text = self._apply(chat)
 
-        Searching for the message text is unreliable, because templates trim and escape it, and a
-        short message may match by chance. Instead, a unique tag is appended to each message, and
-        the rendered text is searched for the tags.
+        def is_used(key: str) -> bool:
+            without_key = [{name: turn[name] for name in turn if name != key} for turn in chat]
+            try:
+                return self._apply(without_key) != text
+            except UnusableRow:
+                return True
+
+        if unused_keys := [key for key in keys if not is_used(key)]:
+            raise RejectedRow(describe_unknown_keys(unused_keys))
+
+    def _with_reasoning_field(self, message: ChatMessage) -> ChatMessage:
+        """Moves reasoning from think tags to `reasoning_content` if the template supports it."""
+        reasoning, content = split_reasoning(message)
+        if message["role"] != "assistant" or not reasoning or "reasoning_content" in message:
+            return message
+        if not self._writes_reasoning(message):
+            return message
+        if not message["content"].lstrip().startswith(THINK_START) and self._adds_opening_tag():
+            return message
+        return message | {"reasoning_content": reasoning, "content": content}
+
+    def _writes_reasoning(self, answer: ChatMessage) -> bool:
+        """Returns whether the template writes `reasoning_content`. Some do only before a call."""
+        probe = {"role": "assistant", "content": "!", "reasoning_content": _PROBE}
+        if _PROBE in self._apply([_QUESTION, probe]):
+            return True
+        with suppress(UnusableRow):
+            return "tool_calls" in answer and _PROBE in self._apply([_QUESTION, answer | probe])
+        return False
+
+    def _adds_opening_tag(self) -> bool:
+        """Returns whether the template itself recognises reasoning before a lone closing tag."""
+        answer = {"role": "assistant", "content": f"{_PROBE}{THINK_END}!"}
+        before, _, _ = self._apply([_QUESTION, answer]).partition(_PROBE)
+        return before.rstrip().endswith(THINK_START)
+
+    # ------------------------------------------------------------ Locating answers
+
+    def _render_answer(self, chat: Chat, num_checked: int) -> TrainingText:
+        """Renders the chat's last message, and checks it and the messages from `num_checked` on."""
+        *history, answer = chat
+        ending, has_thought = self._check_structure(chat, num_checked)
+        prompt = self._apply(history, is_prompt=True)
+        text = self._apply(chat)
+        verification.check_arguments_are_json(answer, text)
+        context, answer_text = self._split_at_answer(chat, prompt, text)
+        if ending is not None:
+            answer_text = _cut_after(ending, context) + answer_text
+            context = prompt
+
+        reasoning, _ = split_reasoning(answer)
+        is_dropped = bool(reasoning) and not has_thought
+        if is_dropped and prompt.rstrip().endswith(THINK_START):
+            # DeepSeek-R1 generates reasoning, but its template strips reasoning from messages.
+            context = prompt
+            words = answer_text.split(THINK_END)[-1].lstrip()
+            answer_text = f"{reasoning.strip()}\n{THINK_END}\n\n{words}"
+            is_dropped = False
+        may_drop = any(map(self.ignores, REASONING_KEYS))
+        if is_dropped and not may_drop:
+            raise RejectedRow(verification.DROPS_REASONING)
+        if is_dropped:
+            self.notes.add("the reasoning is left out, since the template does not support it")
+
+        end = self._find_stop(answer_text, answer)
+        if end is None:
+            answer_text = self._add_stop(answer_text, chat, text)
+            end = len(answer_text)
+        verification.check_answer(answer, answer_text[:end], needs_reasoning=not is_dropped)
+        return TrainingText(context + answer_text, [(len(context), len(context) + end)])
+
+    def _check_structure(self, chat: Chat, num_checked: int) -> tuple[str | None, bool]:
+        """Renders the chat with tags, and raises UnusableRow if a piece is missing or misplaced.
+
+        Returns:
+            A pair. The first item is None if the answer's own text has its prompt's messages.
+            Otherwise the answer has to follow the prompt, and it is the prompt's text after its
+            last message. The second item is whether the answer has its reasoning.
         """
-        tagged = [_add_tags(message, index) for index, message in enumerate(chat)]
+        tagged = [verification.add_tags(message, index) for index, message in enumerate(chat)]
         prompt = self._apply(tagged[:-1], is_prompt=True)
         text = self._apply(tagged)
         for index in range(num_checked, len(chat)):
-            message = chat[index]
             rendered = text if index == len(chat) - 1 else prompt
-            for number in range(len(message.get("tool_calls", []))):
-                if _tag(index, number) not in rendered:
-                    raise UnusableRow("the chat template drops a tool call")
-            if message.get("content") and _tag(index) not in rendered:
-                raise UnusableRow(f"the chat template drops text of the role '{message['role']}'")
-
+            verification.check_not_dropped(chat[index], index, rendered)
         checks_tools = num_checked == 0 and self.variables.get("tools")
         if checks_tools and prompt == self._apply(tagged[:-1], is_prompt=True, tools=None):
             self.notes.add("the tools are left out, since the template does not support them")
 
-    def _with_reasoning_field(self, message: ChatMessage) -> ChatMessage:
-        """Moves reasoning from think tags to `reasoning_content` if the template supports it."""
-        reasoning, content = _split_reasoning(message)
-        if message["role"] != "assistant" or not reasoning or "reasoning_content" in message:
-            return message
-        probe = {"role": "assistant", "content": "!", "reasoning_content": _PROBE}
-        if _PROBE not in self._apply([_QUESTION, probe]):
-            return message
-        return message | {"reasoning_content": reasoning, "content": content}
+        context, answer_text = self._split_at_answer(tagged, prompt, text)
+        verification.check_tags(chat, context, answer_text, self.stop_tokens)
+        has_thought = verification.make_tag(len(chat) - 1, "thought") in answer_text
+        ending = verification.TAG.split(prompt)[-1]
+        for message in tagged[:-1]:
+            tags = (tag[0] for tag in verification.TAG.finditer(message.get("content") or ""))
+            is_omitted = any(tag in prompt and tag not in context for tag in tags)
+            # Mistral omits the system prompt. Without the assistant's own earlier words, the text
+            # is still usable, so it is kept unless the answer directly continues the prompt.
+            if is_omitted and (message["role"] != "assistant" or context.endswith(ending)):
+                return ending, has_thought
+        return None, has_thought
 
-    # ------------------------------------------------------------ Locating answers
-
-    def _render_answer(self, history: Chat, answer: ChatMessage) -> TrainingText:
-        prompt = self._apply(history, is_prompt=True)
-        text = self._apply([*history, answer])
-        _check_arguments_are_json(answer, text)
+    def _split_at_answer(self, chat: Chat, prompt: str, text: str) -> _Exchange:
+        """Splits the text of a chat where its last message begins."""
         if text.startswith(prompt):
-            context = prompt
-            answer_text = text[len(prompt) :]
-        else:
-            context, answer_text = self._split_at_answer(history, prompt, text)
-
-        reasoning, _ = _split_reasoning(answer)
-        if reasoning not in answer_text:
-            # DeepSeek-R1 generates reasoning, but its template strips reasoning from messages.
-            if prompt.rstrip().endswith(THINK_START):
-                context = prompt
-                answer_text = (
-                    f"{reasoning}\n{THINK_END}\n\n{answer_text.split(THINK_END)[-1].lstrip()}"
-                )
-            else:
-                self.notes.add("the reasoning is left out, since the template does not support it")
-
-        end = self._find_stop(answer_text, answer)
-        if end is None:
-            answer_text = self._add_stop(answer_text, [*history, answer], text)
-            end = len(answer_text)
-        return TrainingText(context + answer_text, [(len(context), len(context) + end)])
-
-    def _split_at_answer(self, history: Chat, prompt: str, text: str) -> tuple[str, str]:
-        """Splits a text into context and answer when it does not start with the prompt."""
-        other_text = self._apply([*history, {"role": "assistant", "content": _PROBE}])
+            return _Exchange(prompt, text[len(prompt) :])
+        *history, answer = chat
+        starts = (text.lstrip()[:1] for text in split_reasoning(answer))
+        probe = f"^{_PROBE}" if _PROBE[0] in starts else _PROBE
+        other_text = self._apply([*history, {"role": "assistant", "content": probe}])
         context = text[: common_prefix_length(text, other_text)].rstrip(" ")
-        answer_text = text[len(context) :]
-        for message in history:
-            content = message.get("content") or ""
-            if content in prompt and content not in context:
-                # Mistral includes the system prompt only in the generation prompt.
-                return prompt, answer_text
-        return context, answer_text
+        return _Exchange(context, text[len(context) :])
 
     def _find_stop(self, answer_text: str, answer: ChatMessage) -> int | None:
         """Returns the end offset of the first stop token after the answer's content, or None."""
-        reasoning, content = _split_reasoning(answer)
+        reasoning, content = split_reasoning(answer)
         names = [call["function"]["name"] for call in answer.get("tool_calls", [])]
         position = 0
         for words in (reasoning, content, *names):
@@ -350,21 +430,14 @@ def common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
     return min(len(first), len(second))
 
 
-def has_reasoning(message: ChatMessage) -> bool:
-    """Returns whether a message contains reasoning, in `reasoning_content` or in think tags."""
-    reasoning, _ = _split_reasoning(message)
-    return bool(reasoning)
-
-
 def _find_answers(chat: Chat) -> Iterator[int]:
     """Yields the indices of assistant turns to train on, starting after the first user turn."""
     roles = [message["role"] for message in chat]
     first_question = roles.index("user") if "user" in roles else 0
     for index in range(first_question + 1, len(chat)):
         message = chat[index]
-        is_wanted = message.get("weight") != 0  # In OpenAI's format, weight 0 excludes a turn.
         has_words = any(message.get(key) for key in ("content", "tool_calls", "reasoning_content"))
-        if message["role"] == "assistant" and is_wanted and has_words:
+        if message["role"] == "assistant" and has_words and not is_excluded(message):
             yield index
 
 
@@ -379,86 +452,9 @@ def _continues(later: TrainingText, earlier: TrainingText) -> bool:
     return later.text.startswith(earlier.text[:end])
 
 
-def _split_reasoning(message: ChatMessage) -> tuple[str, str]:
-    """Returns a message's reasoning (from `reasoning_content` or think tags) and other content."""
-    content = (message.get("content") or "").strip()
-    if "reasoning_content" in message:
-        return message["reasoning_content"].strip(), content
-    if not content.startswith(THINK_START) or THINK_END not in content:
-        return "", content
-    reasoning, _, rest = content.removeprefix(THINK_START).partition(THINK_END)
-    return reasoning.strip(), rest.strip()
-
-
-def _tag(message_index: int, call_index: int | None = None) -> str:
-    call = "" if call_index is None else f"call{call_index}"
-    return f"_turn{message_index}{call}_"
-
-
-def _add_tags(message: ChatMessage, index: int) -> ChatMessage:
-    tagged = dict(message)
-    if message.get("content"):
-        tagged["content"] += _tag(index)
-    if "tool_calls" in message:
-        tagged["tool_calls"] = []
-        for number, call in enumerate(message["tool_calls"]):
-            name = call["function"]["name"] + _tag(index, number)
-            tagged["tool_calls"].append(call | {"function": call["function"] | {"name": name}})
-    return tagged
-
-
-# ---------------------------------------------------------------- Tool calls
-
-
-def _tool_call_variants(chat: Chat) -> Iterator[Chat]:
-    """Yields the chat in each tool-call format that templates may expect, most common first."""
-    if not any("tool_calls" in message for message in chat):
-        yield chat
-        return
-    for messages in (chat, _number_calls(chat)):
-        for empty_content, is_text in product(("", None), (False, True)):
-            yield [_format_calls(message, empty_content, is_text=is_text) for message in messages]
-
-
-def _number_calls(chat: Chat) -> Chat:
-    """Assigns an ID to each tool call and result. Mistral requires nine alphanumeric characters."""
-    numbered = []
-    unanswered: dict[str, str] = {}  # Maps original call IDs to new IDs.
-    for index, original in enumerate(chat):
-        message = dict(original)
-        if "tool_calls" in message:
-            unanswered = {}
-            message["tool_calls"] = []
-            for number, call in enumerate(original["tool_calls"]):
-                new_id = compute_digest(f"{index} {number} {call}".encode())[:CALL_ID_CHARACTERS]
-                unanswered[str(call.get("id", new_id))] = new_id
-                message["tool_calls"].append(call | {"id": new_id})
-        elif message["role"] == "tool" and unanswered:
-            old_id = str(message.get("tool_call_id"))
-            if old_id not in unanswered:
-                old_id = next(iter(unanswered))
-            message["tool_call_id"] = unanswered.pop(old_id)
-        numbered.append(message)
-    return numbered
-
-
-def _format_calls(message: ChatMessage, empty_content: str | None, *, is_text: bool) -> ChatMessage:
-    if "tool_calls" not in message:
-        return message
-    calls = []
-    for call in message["tool_calls"]:
-        function = dict(call["function"])
-        if is_text:
-            function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
-        calls.append(call | {"function": function})
-    return message | {"content": message.get("content") or empty_content, "tool_calls": calls}
-
-
-def _check_arguments_are_json(answer: ChatMessage, text: str) -> None:
-    """Raises UnusableRow if tool arguments are rendered as a Python repr or JSON-encoded twice."""
-    for call in answer.get("tool_calls", []):
-        arguments = call["function"]["arguments"]
-        is_text = isinstance(arguments, str)
-        misencoded = json.dumps(arguments, ensure_ascii=False) if is_text else repr(arguments)
-        if arguments and misencoded in text:
-            raise UnusableRow("the chat template garbles the arguments of a tool call")
+def _cut_after(ending: str, context: str) -> str:
+    """Returns the part of an answer's context that follows the `ending` of its prompt."""
+    start = context.rfind(ending.rstrip(" "))
+    if start < 0 or not ending.strip():
+        raise RejectedRow("the chat template omits messages from a chat once it is answered")
+    return context[start + len(ending) :]

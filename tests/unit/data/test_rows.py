@@ -14,11 +14,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.config import ColumnMap
-from decentra.data.chats import KNOWN_KEYS, MEDIA_REASON
+from decentra.data.chats import CONVERTED_KEYS
 from decentra.data.normalize import KNOWN_COLUMNS, normalize_row
 from decentra.data.readers import PASSAGE_CHARACTERS
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
+from decentra.data.values import MEDIA_REASON
 from decentra.errors import DataError
 
 QUESTION = {"role": "user", "content": "1+1?"}
@@ -490,7 +491,10 @@ def test_any_value_in_any_place_is_read_or_gets_a_reason(value: Any) -> None:
     ]
     names = (*KNOWN_COLUMNS, "chosen", "rejected", "label")
     raws = [sound | {name: value} for sound in sound_rows for name in names]
-    raws += [{"messages": [QUESTION, ANSWER | {key: value}]} for key in KNOWN_KEYS]
+    raws += [
+        {"messages": [QUESTION, ANSWER | {key: value}]}
+        for key in (*CONVERTED_KEYS, "weight", "status")
+    ]
     for raw in raws:
         for columns in (None, ColumnMap(prompt=("prompt",), answer="completion")):
             row = normalize_row(raw, "", columns)

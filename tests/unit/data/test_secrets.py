@@ -1,8 +1,9 @@
-"""Private keys, invites and configuration files do not become training rows."""
+"""Private keys, API tokens, invites and configuration files do not become training rows."""
 
 import base64
 import gzip
 import json
+import string
 import textwrap
 from pathlib import Path
 
@@ -29,7 +30,16 @@ def pem(key_format: serialization.PrivateFormat) -> str:
 
 
 PKCS8 = pem(serialization.PrivateFormat.PKCS8)
+MIXED = (string.ascii_letters + string.digits) * 2
 SECRETS = {
+    "Hugging Face": f"It is hf_{MIXED[:34]}.",
+    "GitHub": f"git clone https://ghp_{MIXED[:36]}@example.org/bees",
+    "AWS": f"(AKIA{string.ascii_uppercase[:16]})",
+    "Slack": f'"Use this:\\nxoxb-123456789012-123456789012-{MIXED[:24]}"',
+    "OpenAI": f"KEY=sk-proj-{MIXED[:100]}",
+    "Anthropic": f"sk-ant-api03-{MIXED[:93]}AA, thanks",
+    "Slack webhook": f"\u00e9 https://hooks.slack.com/services/T012345678/B012345678/{MIXED[:24]}",
+    "Google": f"?key=AIza{MIXED[:35]}&q=bees",
     "PKCS #8": PKCS8,
     "OpenSSH": pem(serialization.PrivateFormat.OpenSSH),
     "string literal": f"KEY = {PKCS8!r}",
@@ -105,6 +115,8 @@ def test_a_key_file_of_decentra_is_refused(tmp_path: Path) -> None:
 
 def test_a_manual_may_describe_keys_and_invites(tmp_path: Path) -> None:
     manual = (
+        f"Replace ghp_{'x' * 36} or AKIAIOSFODNN7EXAMPLE. Call hf_hub_download.\n"
+        f"This is no key: task-{MIXED[:48]}\n"
         "The file starts with `-----BEGIN OPENSSH PRIVATE KEY-----`. Keep it safe.\n"
         "An invite starts with decentra2_ and has several hundred characters.\n"
     )

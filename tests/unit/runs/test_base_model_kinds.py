@@ -13,8 +13,10 @@ import trl
 from datasets import Dataset
 
 from decentra.cli.requirements import describe_requirements
+from decentra.config import ColumnMap
 from decentra.devices.footprint import default_workload
 from decentra.errors import ConfigError, IntegrityError
+from decentra.runs.creating.initial_model import new_model
 from decentra.runs.creating.recipe import create_run
 from decentra.runs.run_dir import RunDir
 from decentra.train import Run
@@ -214,6 +216,35 @@ def test_chats_are_allowed_if_the_end_of_turn_can_be_learnt_or_on_request(tmp_pa
     change_end_of_turn(Path(source), "lm_head", is_zero=False)
     assert create_run(tmp_path / "full", source, is_full=True).allow_chats
     assert create_run(tmp_path / "forced", source, settings={"allow_chats": True}).allow_chats
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("added", [["<calm>"], ["<calm>", "<angry>"]], ids=len)
+def test_an_answer_with_an_untrained_token_needs_the_output_layer(added, tmp_path):
+    source = pretrained(tmp_path / "source")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(source)
+    model = transformers.AutoModelForCausalLM.from_pretrained(source)
+    model.resize_token_embeddings(len(tokenizer))
+    tokenizer.add_tokens(added)
+    model.resize_token_embeddings(len(tokenizer))
+    tokenizer.save_pretrained(source)
+    model.save_pretrained(source)
+    run = fetch(finetuning_run(tmp_path, source))
+
+    answers = [write_jsonl(tmp_path / "answers.jsonl", [chat("dog?", "<calm> lazy")])]
+    with pytest.raises(ConfigError, match=r"'<calm>'.*--full.*ignore=<calm>"):
+        run.prepare_rows(answers, {})
+    assert run.prepare_rows(answers, {}, ColumnMap(ignore=("<calm>",))).train
+    assert run.prepare_rows([write_jsonl(tmp_path / "a.jsonl", [chat("<calm>", "dog")])], {}).train
+    create_run(tmp_path / "full" / "run", str(source), is_full=True)
+    assert fetch(RunDir(tmp_path / "full" / "run")).prepare_rows(answers, {}).train
+
+
+@pytest.mark.parametrize("own", [{}, {"pad_token_id": 7}, {"pad_token_id": 255}], ids=str)
+def test_a_new_model_freezes_no_token_of_the_text_as_padding(own):
+    sizes = {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+    initial = new_model({"model_type": "olmoe", "eos_token_id": None, **sizes, **own}, None, None)
+    assert json.loads(initial.files["config.json"]).get("pad_token_id") is None
 
 
 def test_an_end_of_turn_beyond_the_vocabulary_is_refused(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from tokenizers import Tokenizer
 from tokenizers.processors import TemplateProcessing
 from transformers import PreTrainedTokenizerFast
 
-from decentra.config import PeerConfig
+from decentra.config import ColumnMap, PeerConfig
 from decentra.config.peer import EarlierData
 from decentra.data.normalize import normalize_row
 from decentra.data.readers import PASSAGE_CHARACTERS
@@ -32,7 +32,14 @@ from decentra.train.rows.order import shuffled_rows
 from decentra.train.rows.preparation import prepare_rows
 from decentra.train.rows.rendering import ChatLayouts, ChatRenderer
 from tests.support.adapters import save_adapter
-from tests.support.chat_templates import EOS, FAMILIES, STOP_TOKENS, TOKENIZER_JSON, encoder_of
+from tests.support.chat_templates import (
+    EOS,
+    FAMILIES,
+    OWN_STOP_TOKENS,
+    STOP_TOKENS,
+    TOKENIZER_JSON,
+    encoder_of,
+)
 from tests.support.chats import write_jsonl
 from tests.support.pretrained import pretrained
 from tests.support.trainers import tiny_scratch_run
@@ -73,7 +80,8 @@ def encode(template: str, row: dict[str, Any]) -> tuple[EncodedRow, list[str]]:
         eos_token=EOS,
         chat_template=path.read_text() if template.isidentifier() else template,
     )
-    encoded = RowEncoder(tokenizer, STOP_TOKENS).encode(normalize_row(row, "a row"))
+    encoder = RowEncoder(tokenizer, OWN_STOP_TOKENS.get(template, STOP_TOKENS))
+    encoded = encoder.encode(normalize_row(row, "a row"))
     parts = []
     for sequence in reversed(encoded.sequences):
         parts += trained_parts(tokenizer, sequence)
@@ -155,9 +163,9 @@ def test_what_a_template_drops_or_rejects_is_named() -> None:
     assert "roles must alternate" in reason("gemma3", [user("Hello?"), *CHAT])
     assert "no answer" in reason("qwen2_5", [user("Hello?")])
 
-    chat = [user("A?"), assistant("One.", thinking="Hm")]
-    encoded, _ = encode("phi3", {"messages": chat, "tools": [{"name": "count"}]})
-    assert [note.split()[1] for note in encoded.notes] == ["reasoning", "tools"]
+    assert "ignore=reasoning" in reason("phi3", [user("A?"), assistant("One.", thinking="Hm")])
+    encoded, _ = encode("phi3", {"messages": CHAT, "tools": [{"name": "count"}]})
+    assert [note.split()[1] for note in encoded.notes] == ["tools"]
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -246,7 +254,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
 def prepare(run: Run, folder: Path, rows: list[Any], **own: Any) -> PreparedRows:
     path = folder / "a.jsonl"
     path.write_text("\n\n".join(map(json.dumps, rows)))
-    return run.prepare_rows([path], own)
+    return run.prepare_rows([path], own, ColumnMap(bad_rows="skip"))
 
 
 def decode(run: Run, rows: Any) -> list[str]:
@@ -436,9 +444,9 @@ def test_all_rows_are_learnt_with_other_validation_rows_or_by_heart(
     data = [tmp_path / "a.jsonl"]
     validation = write_jsonl(tmp_path / "b.jsonl", numbered_chats(70)[58:])
     own = run.prepare_rows(data, {}, eval_data=[validation])
-    assert (len(own.train), len(own.held_out)) == (60, 12)
+    assert (len(own.train), len(own.held_out)) == (58, 12)
     assert own.held_out.column_names == usual.held_out.column_names
-    assert "2 of them are also trained on" in own.held_out_notice
+    assert "2 rows of --data are validation rows, and are excluded" in own.held_out_notice
 
     by_heart = replace(run, manifest=run.manifest.model_copy(update={"memorise": True}))
     for prepared in (run.prepare_rows(data, {}, None, ["none"]), by_heart.prepare_rows(data, {})):

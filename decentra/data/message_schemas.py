@@ -1,0 +1,162 @@
+"""The message formats that decentra reads, as typed schemas. No I/O.
+
+Together they cover the formats of OpenAI, Anthropic, Gemini, Bedrock, ShareGPT and ms-swift. Each
+field lists the keys under which those formats store it. A key that has a value and is neither a
+field nor `is_metadata` is reported by `Schema.unknown_keys`, and is never dropped silently.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any, ClassVar, Self
+
+from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
+
+from decentra.data.skipping import UnusableRow
+from decentra.data.values import filled
+
+CONTENT_KEYS = ("content", "value", "parts")
+REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
+TEXT_KEYS = ("text", "value", "content")
+CALL_KEYS = ("tool_calls", "function_call")
+# For each flag, the value that excludes a turn from the loss. The flags are those of OpenAI,
+# ms-swift, axolotl (two) and torchtune.
+EXCLUDING_FLAGS = frozendict(weight=False, loss=False, train=False, training=False, masked=True)
+
+# These keys identify a message or describe how it was sent, and say nothing about what to learn.
+_METADATA = frozenset(
+    """
+    id uuid message_id index name tool_call_id type timestamp created_at create_time model usage
+    annotations citations logprobs cache_control signature thought_signature thoughtSignature
+    """.split()  # noqa: SIM905
+)
+_STATUS_KEYS = ("status", "finish_reason", "stop_reason")
+_COMPLETE = ("completed", "stop", "end_turn", "tool_calls", "tool_use", "function_call")
+_FLAG_VALUES = frozendict(
+    {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
+)
+_MEDIA = re.compile(
+    r"(input_)?(image|video|audio|file|inline)(_?(url|data|file))?|document", re.IGNORECASE
+)
+
+
+def is_metadata(key: str, value: Any) -> bool:
+    """Returns whether an entry can be dropped. A status can, unless the message was cut off."""
+    return key in _METADATA or (key in _STATUS_KEYS and value in _COMPLETE)
+
+
+def parse_flag(value: Any) -> bool | None:
+    """Returns the meaning of true, false, 1 or 0, also as a string, and None for other values."""
+    return _FLAG_VALUES.get(str(value).lower())
+
+
+def is_excluded(message: Mapping[str, Any]) -> bool:
+    """Returns whether a flag excludes a message from the loss."""
+    flags = EXCLUDING_FLAGS.keys() & message.keys()
+    return any(parse_flag(message[key]) is EXCLUDING_FLAGS[key] for key in flags)
+
+
+def _under(*keys: str, **options: Any) -> Any:
+    return Field(validation_alias=AliasChoices(*keys), **options)
+
+
+class Schema(BaseModel):
+    """An object in a chat. Keys without a value count as absent."""
+
+    model_config = ConfigDict(extra="allow", coerce_numbers_to_str=True)
+    PROBLEM: ClassVar[str]  # The reason for skipping a row with an object that does not match.
+
+    @classmethod
+    def parse(cls, raw: Any) -> Self:
+        """Validates an object. Raises UnusableRow if it does not match the schema."""
+        try:
+            return cls.model_validate(filled(raw) if isinstance(raw, dict) else None)
+        except ValidationError:
+            raise UnusableRow(cls.PROBLEM) from None
+
+    def unknown_keys(self) -> set[str]:
+        """Returns the keys whose values are neither in a field nor metadata."""
+        return {
+            key
+            for key, value in (self.model_extra or {}).items()
+            if not is_metadata(key, value) and not self._repeats_field(key, value)
+        }
+
+    def _repeats_field(self, key: str, value: Any) -> bool:
+        """Returns whether an entry is a field's copy, as in exports with an old and a new name."""
+        return any(
+            isinstance(field.validation_alias, AliasChoices)
+            and key in field.validation_alias.choices
+            and getattr(self, name) == value
+            for name, field in type(self).model_fields.items()
+        )
+
+
+class Message(Schema):
+    """One message. Its content is text, a list of parts, or other data that is written as JSON."""
+
+    PROBLEM = "a message without a role; expected an object with role and content"
+
+    role: str = _under("role", "from")
+    content: Any = _under(*CONTENT_KEYS, default=None)
+    reasoning: Any = _under(*REASONING_KEYS, default=None)
+    calls: Any = _under(*CALL_KEYS, default=None)
+
+
+class Call(Schema):
+    """A tool call, with arguments as an object or as its JSON text."""
+
+    PROBLEM = "a tool call without a name and a JSON object of arguments"
+
+    name: str
+    arguments: dict[str, Any] | str = _under("arguments", "parameters", "args", "input", default={})
+    id: Any = _under("id", "call_id", "toolUseId", default=None)
+
+
+class Result(Schema):
+    """A content part with the result of a tool call."""
+
+    PROBLEM = "a tool's result that is not an object"
+
+    content: Any = _under("content", "response", "output", default="")
+    id: Any = _under("tool_use_id", "toolUseId", "call_id", "id", default=None)
+    name: str | None = None
+    # Chat templates have no place for this, and the content of a failed call describes the error.
+    status: bool | str | None = _under("is_error", "status", default=None)
+
+
+class Text(Schema):
+    """A content part with words, which are reasoning if Gemini marks them as a thought."""
+
+    PROBLEM = "a part of a message without text; expected a string under 'text'"
+
+    text: str = _under(*TEXT_KEYS, default="")
+    thought: bool = False
+
+
+class Thinking(Schema):
+    """A content part with reasoning, as text or as a list of `Text` parts."""
+
+    PROBLEM = "a part of a message without reasoning; expected a string under 'thinking'"
+
+    text: str | list[Any] = _under("thinking", "text", "reasoning", "value", default="")
+
+
+class Media(Schema):
+    """A content part with an image, audio, video or a file."""
+
+
+PartSchema = type[Text | Thinking | Call | Result | Media]
+# A part names its kind in `type`, or has the kind as its key, as in Gemini and Bedrock.
+_PARTS: Mapping[str, PartSchema] = frozendict(
+    dict.fromkeys(("text", "inputtext", "outputtext"), Text)
+    | dict.fromkeys(("thinking", "reasoning"), Thinking)
+    | dict.fromkeys(("tooluse", "toolcall", "functioncall"), Call)
+    | dict.fromkeys(("toolresult", "functionresponse"), Result)
+)
+
+
+def find_part_schema(kind: Any) -> PartSchema | None:
+    """Returns the schema for a kind of content part in any spelling, or None if it is unknown."""
+    if not isinstance(kind, str):
+        return None
+    return Media if _MEDIA.fullmatch(kind) else _PARTS.get(re.sub("[_-]", "", kind).lower())
