@@ -17,10 +17,14 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: ${{ runner.temp }}/bin/micromamba
-      - name: Install Ollama, with which a trial compares merged models
+      - name: Install Ollama and llama.cpp, with which trials serve merged models
         run: |
-          "$RUNNER_TEMP/bin/micromamba" create -y -p "$RUNNER_TEMP/ollama" -c conda-forge 'ollama=*=cpu*'
-          echo "$RUNNER_TEMP/ollama/bin" >> "$GITHUB_PATH"
+          for name in ollama llama.cpp; do  # In one environment, their versions of ggml clash.
+            "$RUNNER_TEMP/bin/micromamba" create -y -p "$RUNNER_TEMP/conda/$name" -c conda-forge "$name=*=cpu*"
+            echo "$RUNNER_TEMP/conda/$name/bin" >> "$GITHUB_PATH"
+          done
+          git clone --depth 1 https://github.com/ggml-org/llama.cpp "$RUNNER_TEMP/llama.cpp"
+          echo "LLAMA_CPP=$RUNNER_TEMP/llama.cpp" >> "$GITHUB_ENV"
       - run: make trials PYTHON=python
         env:
           PIP_ARGS: --extra-index-url https://download.pytorch.org/whl/cpu

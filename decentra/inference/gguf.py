@@ -1,7 +1,8 @@
 """Converts a model to GGUF with the converter in the user's clone of llama.cpp.
 
 The converter does all the work. It is subclassed, as in llama.cpp's `convert_lora_to_gguf.py`, so
-that it also accepts the tokenizers of models that were trained from scratch.
+that it also accepts the tokenizers of models that were trained from scratch. The chat template in
+the file is the trained prompt format.
 """
 
 import importlib
@@ -16,13 +17,14 @@ import torch
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
 from decentra.hub.files import INDEX_FILE, README_FILE, TensorFiles
+from decentra.inference.serving import CLONE_COMMAND, open_trained_format
+from decentra.inference.trained_template import adds_bos, jinja_template
 from decentra.models.hf.dtypes import parse_dtype
 from decentra.models.hf.gguf_tokenizer import UNKNOWN_RULES, find_pre_tokenizer, lacks_merges
-from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.storage.files import explain_full_disk
 from decentra.storage.output_folder import SCRATCH_PREFIX, check_writable
+from decentra.train.rows.prompts import run_within_limits
 
-CLONE_COMMAND = "git clone --depth 1 https://github.com/ggml-org/llama.cpp"
 # llama.cpp requires a merge. This one never applies, because UTF-8 text has no byte 0xFF.
 _UNUSED_MERGE = "\xff \xff\n".encode()
 _FILE_TYPES = {
@@ -59,7 +61,10 @@ def convert_to_gguf(folder: Path, target: Path, llama_cpp: Path, dtype: str | No
     sanitiser.check_links(folder)  # The GGUF file would contain a linked file as its template.
     with TensorFiles(folder) as checkpoint:
         weights = [folder / name for name in checkpoint.files]
-    tokenizer = load_tokenizer(folder)
+    encoder, prompt_format = open_trained_format(folder)
+    tokenizer = encoder.tokenizer
+    template = run_within_limits(lambda: jinja_template(encoder, prompt_format))
+    has_bos = adds_bos(encoder, prompt_format)
     files = sanitiser.read_auxiliary_files(folder)
     for name in (INDEX_FILE, README_FILE):
         if (folder / name).is_file():
@@ -76,7 +81,9 @@ def convert_to_gguf(folder: Path, target: Path, llama_cpp: Path, dtype: str | No
     ):
         draft = Path(scratch) / "draft.gguf"
         try:
-            converter = _converter_class(llama_cpp, view, find_pre_tokenizer(tokenizer))
+            converter = _converter_class(
+                llama_cpp, view, find_pre_tokenizer(tokenizer), template, has_bos=has_bos
+            )
             output_type = importlib.import_module("gguf").LlamaFileType[file_type]
             converter(view, output_type, draft, model_name=folder.resolve().name).write()
         except ModuleNotFoundError as error:
@@ -88,8 +95,10 @@ def convert_to_gguf(folder: Path, target: Path, llama_cpp: Path, dtype: str | No
         draft.rename(target)
 
 
-def _converter_class(llama_cpp: Path, folder: Path, pre_tokenizer: str | None) -> Any:
-    """Returns llama.cpp's converter for the model in `folder`, extended by its pre-tokenizer."""
+def _converter_class(
+    llama_cpp: Path, folder: Path, pre_tokenizer: str | None, template: str, *, has_bos: bool
+) -> Any:
+    """Returns llama.cpp's converter for the model in `folder`, with these tokenizer settings."""
     sys.path.insert(0, str(llama_cpp.resolve()))
     conversion = importlib.import_module("conversion")  # also puts the clone's `gguf` on the path
     settings = conversion.ModelBase.load_hparams(folder, is_mistral_format=False)
@@ -104,5 +113,13 @@ def _converter_class(llama_cpp: Path, folder: Path, pre_tokenizer: str | None) -
                 return pre_tokenizer or super().get_vocab_base_pre(tokenizer)
             except NotImplementedError:
                 raise ConfigError(f"the tokenizer was not recognised. {UNKNOWN_RULES}") from None
+
+        def set_vocab(self) -> None:
+            super().set_vocab()
+            # Set these last, because the converter has values of its own for some families.
+            for key in ("tokenizer.chat_template", "tokenizer.ggml.add_bos_token"):
+                self.gguf_writer.remove_key(key)
+            self.gguf_writer.add_chat_template(template)
+            self.gguf_writer.add_add_bos_token(has_bos)
 
     return Converter

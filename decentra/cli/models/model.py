@@ -126,7 +126,8 @@ def gguf(
 ) -> None:
     """Convert a full model to GGUF, for llama.cpp and Ollama.
 
-    Unlike llama.cpp's own script, this also converts models that were trained from scratch.
+    Unlike llama.cpp's own script, this stores the trained prompt format as the chat template, and
+    also converts models that were trained from scratch.
 
     Example: decentra model gguf my-model my-model/model.gguf --llama-cpp llama.cpp
     """

@@ -23,7 +23,7 @@ from decentra.cli.app import (
 from decentra.cli.output import print_json
 from decentra.errors import ConfigError
 from decentra.runtime import activity
-lazy from decentra.inference.serving import serving_commands, write_modelfile
+lazy from decentra.inference.serving import serving_commands, write_serving_files
 lazy from decentra.protocol.auth.invite import Invite
 lazy from decentra.runs.coverage import describe_coverage, with_folder
 lazy from decentra.runs.reading import fetch
@@ -104,7 +104,7 @@ def pull(
             dtype=dtype,
             without=without or (),
             round_number=round_number,
-            add_serving_files=_write_modelfile,
+            add_serving_files=lambda folder, *_: write_serving_files(folder),
         )
     )
     if result["is_servable"]:
@@ -131,10 +131,6 @@ def pull(
         print(f"\nServe the model {backend}:", *commands, sep="\n    ")
     for line in result_lines(result, organiser_folder(source)):
         print(line)
-
-
-def _write_modelfile(folder: Path, is_from_scratch: bool) -> None:
-    write_modelfile(folder, is_from_scratch=is_from_scratch)
 
 
 @app.command("fetch-model", hidden=True)

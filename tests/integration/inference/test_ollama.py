@@ -1,4 +1,8 @@
-"""The real Ollama imports a merged folder, and gives the answers that transformers gives."""
+"""The real Ollama and llama.cpp serve a converted model with the prompts of its training.
+
+Ollama 0.30 and later leave the template in a GGUF file to llama.cpp's server, which stands in for
+them here, because conda-forge has only older versions.
+"""
 
 import asyncio
 import json
@@ -15,20 +19,28 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from decentra.config.prompt_format import PromptFormat
 from decentra.errors import ConfigError
 from decentra.hub.download import resolve_model
 from decentra.hub.files import CONFIG_FILE, README_FILE, read_json
-from decentra.inference.serving import write_modelfile
+from decentra.inference.gguf import convert_to_gguf
+from decentra.inference.serving import GGUF_FILE, open_trained_format, write_serving_files
+from decentra.models.hf.format_file import write_prompt_format
+from decentra.train.rows.prompts import encode_prompt
 from tests.support import smollm2
+from tests.support.drawn_chats import FOLDER
 from tests.support.local_nodes import eventually
+from tests.support.pretrained import pretrained
 from tests.support.without_host import finetuning_run, merge, random_state
 
+LLAMA_CPP = os.environ.get("LLAMA_CPP")
 pytestmark = [
     pytest.mark.trial,
     pytest.mark.timeout(1800),
     pytest.mark.skipif(
-        shutil.which("ollama") is None,
-        reason="needs ollama on PATH; conda-forge has a package of that name",
+        not (LLAMA_CPP and shutil.which("ollama") and shutil.which("llama-server")),
+        reason="needs a clone of llama.cpp in $LLAMA_CPP, sentencepiece, and ollama and "
+        "llama-server on PATH; conda-forge has the packages ollama and llama.cpp",
     ),
 ]
 
@@ -44,12 +56,16 @@ QUESTIONS = (
 )
 
 
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
 @pytest.fixture
 def address(tmp_path: Path) -> Iterator[str]:
     """The address of an Ollama server that keeps all its files in `tmp_path`."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     environment = os.environ | {"HOME": str(tmp_path), "OLLAMA_HOST": address}
     environment["OLLAMA_MODELS"] = str(tmp_path / "models")
     log_file = tmp_path / "ollama.log"
@@ -65,7 +81,7 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 def call(address: str, method: str, request: dict[str, Any]) -> dict[str, Any]:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    url = f"http://{address}/api/{method}"
+    url = f"http://{address}/{method}"
     with opener.open(url, json.dumps(request).encode(), TIMEOUT_S) as response:
         return json.load(response)
 
@@ -77,7 +93,7 @@ def chat_for(question: str) -> list[dict[str, str]]:
 def ask_ollama(address: str, question: str) -> str:
     options = {"num_predict": NUM_TOKENS, "num_thread": 1}
     request = {"model": "tuned", "messages": chat_for(question), "options": options}
-    return call(address, "chat", request | {"stream": False})["message"]["content"].strip()
+    return call(address, "api/chat", request | {"stream": False})["message"]["content"].strip()
 
 
 def ask_transformers(folder: Path) -> list[str]:
@@ -109,11 +125,12 @@ def test_ollama_gives_the_greedy_answers_of_transformers(address: str, tmp_path:
     merged = merge(run, random_state(run), hub)
     assert f"license: apache-2.0\nbase_model: {smollm2.NAME}" in (merged / README_FILE).read_text()
 
-    write_modelfile(merged)
+    write_serving_files(merged)
+    convert_to_gguf(merged, merged / GGUF_FILE, Path(LLAMA_CPP), "float32")
     environment = os.environ | {"HOME": str(tmp_path), "OLLAMA_HOST": address}
     create = ["ollama", "create", "tuned"]
     subprocess.run(create, cwd=merged, env=environment, timeout=TIMEOUT_S, check=True)
-    imported = call(address, "show", {"model": "tuned"})["model_info"]
+    imported = call(address, "api/show", {"model": "tuned"})["model_info"]
     assert imported["llama.rope.freq_base"] == read_json(base / CONFIG_FILE)["rope_theta"]
 
     # Without a system prompt, SmolLM2's template adds its own.
@@ -123,7 +140,7 @@ def test_ollama_gives_the_greedy_answers_of_transformers(address: str, tmp_path:
     )
     options = {"num_predict": 1, "num_thread": 1}
     request = {"model": "tuned", "messages": chat, "options": options, "stream": False}
-    assert call(address, "chat", request)["prompt_eval_count"] == len(prompt["input_ids"])
+    assert call(address, "api/chat", request)["prompt_eval_count"] == len(prompt["input_ids"])
 
     # Not the unmerged adapter: rounding the merged weights to bf16 can decide a tie between tokens.
     expected = ask_transformers(merged)
@@ -131,3 +148,40 @@ def test_ollama_gives_the_greedy_answers_of_transformers(address: str, tmp_path:
     assert all(expected)
     for question, beginning in zip(QUESTIONS, expected, strict=True):
         assert ask_ollama(address, question).startswith(beginning)
+
+
+@pytest.mark.parametrize(
+    ("template", "prompt_format"),
+    [
+        ("qwen2_5", PromptFormat("completion")),
+        ("qwen2_5", PromptFormat("chat")),
+        ("qwen3", PromptFormat("chat")),
+        ("qwen3", PromptFormat("chat", has_reasoning=True)),
+        ("qwen3_5_think", PromptFormat("chat", enable_thinking=False)),
+        ("deepseek_r1_distill", PromptFormat("chat")),
+    ],
+    ids=str,
+)
+def test_the_template_in_the_file_gives_the_tokens_of_training(template, prompt_format, tmp_path):
+    folder = pretrained(tmp_path / "model")
+    shutil.copy(FOLDER / f"{template}.jinja", folder / "chat_template.jinja")
+    write_prompt_format(folder, prompt_format)
+    convert_to_gguf(folder, folder / GGUF_FILE, Path(LLAMA_CPP))
+    trained = encode_prompt(*open_trained_format(folder), QUESTIONS[0])
+
+    port = free_port()
+    command = ["llama-server", "-m", folder / GGUF_FILE, "--host", "127.0.0.1", "--port", str(port)]
+    log_file = tmp_path / "server.log"
+    with log_file.open("w") as log:
+        server = subprocess.Popen([*command, "--threads", "1"], stdout=log, stderr=log)
+    try:
+        asyncio.run(eventually(lambda: "is listening" in log_file.read_text(), 60, "llama.cpp"))
+        # Ollama turns thinking on by default.
+        request = {"messages": chat_for(QUESTIONS[0])[1:]}
+        request["chat_template_kwargs"] = {"enable_thinking": True}
+        prompt = call(f"127.0.0.1:{port}", "apply-template", request)["prompt"]
+        served = call(f"127.0.0.1:{port}", "tokenize", {"content": prompt, "add_special": True})
+    finally:
+        server.terminate()
+        server.wait(TIMEOUT_S)
+    assert served["tokens"] == trained

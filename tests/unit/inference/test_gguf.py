@@ -14,9 +14,7 @@ from transformers import PreTrainedTokenizerFast
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.inference.gguf import convert_to_gguf
-from decentra.inference.serving import serving_commands, write_modelfile
 from decentra.models.hf.gguf_tokenizer import LLAMA3_PATTERN, QWEN2_PATTERN, find_pre_tokenizer
-from decentra.models.hf.new_tokenizer import make_byte_tokenizer
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runs.creating.initial_model import new_model
 from decentra.runs.creating.recipe import create_run
@@ -72,17 +70,6 @@ def test_init_warns_of_rules_that_a_server_lacks(
     bpe(pre_tokenizer=pre_tokenizer).save(str(tmp_path / "tokenizer.json"))
     with pytest.warns(UserWarning, match=notice):
         new_model({"vocab_size": 384}, tmp_path / "tokenizer.json", None)
-
-
-@pytest.mark.parametrize("reads_bytes", [False, True])
-def test_ollama_gets_a_llama_with_its_own_tokenizer_as_gguf(
-    reads_bytes: bool, tmp_path: Path
-) -> None:
-    (pretrained(tmp_path) / "chat_template.jinja").unlink()
-    if reads_bytes:  # as after fine-tuning a model that was trained from scratch
-        make_byte_tokenizer().save_pretrained(tmp_path)
-    write_modelfile(tmp_path, is_from_scratch=not reads_bytes)
-    assert next(iter(serving_commands(tmp_path).values()))[0].startswith("decentra model gguf ")
 
 
 def test_wrong_arguments_are_refused_before_the_model_is_read(tmp_path: Path) -> None:
