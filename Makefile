@@ -59,7 +59,7 @@ proto: .venv/.dev .venv-tools/.ready ## write decentra/pb and the schemas in pro
 	$(BIN)/python -m tests.documents.wire
 
 lock: .venv-tools/.ready ## pin all dependencies; ARGS=--upgrade takes newer ones
-	.venv-tools/bin/uv pip compile pyproject.toml --quiet --extra dev --universal \
+	.venv-tools/bin/uv pip compile pyproject.toml --quiet --all-extras --universal \
 		--python-version 3.15 --no-annotate --custom-compile-command 'make lock' -o $(LOCK) $(ARGS)
 
 # ---- environments: made once; .venv is installed again when its list of packages changes
@@ -73,7 +73,7 @@ lock: .venv-tools/.ready ## pin all dependencies; ARGS=--upgrade takes newer one
 	touch $@ .venv/.run
 
 .venv/.trials: .venv/.dev
-	$(BIN)/$(INSTALL) -e . 'mergekit==0.1.5'
+	$(BIN)/$(INSTALL) -e . 'mergekit==0.1.5' sentencepiece
 	touch $@
 
 .venv/.locked: pyproject.toml $(LOCK) | .venv/bin/python

@@ -26,6 +26,7 @@ class ExitCode(IntEnum):
     VERSION = 6
     STOPPED = 7
     NO_RESULT = 8
+    NO_MEMORY = 9
 
 
 class DecentraError(Exception):
@@ -60,6 +61,12 @@ class UnclearColumns(DataError):
     def __init__(self, message: str, suggestion: str) -> None:
         super().__init__(message)
         self.suggestion = suggestion
+
+
+class NotEnoughMemory(ConfigError):
+    """Too little memory is free at the moment, so a later attempt may succeed."""
+
+    exit_code = ExitCode.NO_MEMORY
 
 
 class PortTaken(ConfigError):

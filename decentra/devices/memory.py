@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 
 from decentra.config import Manifest
-from decentra.errors import ConfigError
+from decentra.errors import NotEnoughMemory
 from decentra.runtime.cgroups import CGROUP_ROOT, OWN_CGROUPS_FILE, group_folders
 from decentra.runtime.units import format_gib
 from decentra.storage.files import check_free_disk
@@ -37,10 +37,10 @@ def check_resources(manifest: Manifest, folder: Path, disk_bytes: int, memory_by
 
 
 def check_memory(manifest: Manifest, memory_bytes: int) -> None:
-    """Raises ConfigError if this process may use less than `memory_bytes` of memory."""
+    """Raises NotEnoughMemory if this process may use less than `memory_bytes` of memory."""
     free_bytes = free_memory_bytes()
     if memory_bytes > free_bytes:
-        raise ConfigError(
+        raise NotEnoughMemory(
             f"run '{manifest.name}' needs at least {format_gib(memory_bytes)} of memory, "
             f"but only {format_gib(free_bytes)} are free. "
             "Close other programs, or use a machine with more memory"

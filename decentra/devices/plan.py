@@ -42,7 +42,7 @@ from decentra.devices.footprint import (
     peer_memory,
 )
 from decentra.devices.forecast import USABLE_DEVICE_FRACTION
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, NotEnoughMemory
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import format_gib
 
@@ -570,7 +570,7 @@ def _insufficient_memory_error(
     if smallest.workload.has_accelerator:
         hints.append("the CPU (--device cpu)")
     hints.append("a machine with more memory")
-    return ConfigError(
+    return NotEnoughMemory(
         f"{describe_memory(manifest, smallest.workload, free)}. "
         f"Close other programs, or use {', or '.join(hints)}"
     )

@@ -39,7 +39,7 @@ def read_machine(device: str = "auto") -> Machine:
     visible = devices.visible_devices()
     matching_devices = [name for name in visible if is_named(name, device)]
     accelerators = []
-    problems = []
+    problems = [] if visible else devices.find_driver_problems()
     for name in matching_devices or visible:
         try:
             accelerators.append(devices.read_accelerator(name))

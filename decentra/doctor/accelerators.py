@@ -12,7 +12,14 @@ from decentra.devices.survey import read_machine
 from decentra.doctor.finding import Finding, Level
 from decentra.runtime import triton
 
-_DRIVER_TOOLS = ("nvidia-smi", "rocm-smi")  # If either tool is installed, a GPU is likely present.
+# If a tool is installed, a GPU is likely present. The values are the platform for which torch has
+# to be built, and the attribute of `torch.version` that such a build sets.
+_DRIVER_TOOLS = {
+    "nvidia-smi": ("CUDA", "cuda"),
+    "rocm-smi": ("ROCm", "hip"),
+    "amd-smi": ("ROCm", "hip"),
+    "xpu-smi": ("Intel GPUs", "xpu"),
+}
 
 
 def check_accelerators() -> Finding:
@@ -21,7 +28,7 @@ def check_accelerators() -> Finding:
     granted = f", with {machine.visibility}" if machine.visibility else ""
     problems = "; ".join(machine.problems)
     if problems and not machine.accelerators:
-        fix = "until then, this machine can train only with --device cpu"
+        fix = "as it is, this machine can train only with --device cpu"
         return Finding("device", Level.FAIL, problems, fix)
     if machine.accelerators:
         names = ", ".join(map(describe_accelerator, machine.accelerators))
@@ -38,7 +45,12 @@ def check_accelerators() -> Finding:
         return Finding("device", Level.WARN, detail, fix)
 
     detail = f"torch {torch.__version__} found no accelerator{granted}, so training uses the CPU"
-    if machine.visibility or not any(shutil.which(tool) for tool in _DRIVER_TOOLS):
-        return Finding("device", Level.OK, detail)
-    fix = "this machine has a GPU driver; install a matching torch build from pytorch.org"
-    return Finding("device", Level.WARN, detail, fix)
+    for tool, (platform, version) in _DRIVER_TOOLS.items():
+        is_hidden = granted and getattr(torch.version, version, None)  # as a scheduler does
+        if shutil.which(tool) and not is_hidden:
+            fix = (
+                f"this machine has a GPU driver; check the GPU with {tool}, and install torch's "
+                f"build for {platform} from pytorch.org"
+            )
+            return Finding("device", Level.WARN, detail, fix)
+    return Finding("device", Level.OK, detail)

@@ -5,6 +5,7 @@ This is the only module that queries accelerators. It reports hardware propertie
 makes forking unsafe. A process must therefore fork its sidecar before it calls these functions.
 """
 
+import ctypes
 import os
 import platform
 import re
@@ -28,8 +29,10 @@ VISIBILITY_VARIABLES = (
     "ZE_AFFINITY_MASK",
 )
 _FIRST_CUDA_WITH_BF16 = 8  # the compute capability of Ampere; older GPUs emulate bf16 slowly
-_FIRST_CUDA_WITH_TRITON = (7, 0)
-_CUDA_12_6_CAPABILITIES = ((5, 0), (9, 0))  # the oldest and newest in torch's build for CUDA 12.6
+_FIRST_SUPPORTED_CAPABILITY = (7, 5)  # CUDA 13 has dropped the GPUs before Turing
+_FIRST_DRIVERS = {13: 580}  # by the major version of CUDA
+_DRIVER_LIBRARY = "libcuda.so.1"
+_NO_GPU_ERRORS = (34, 100)  # CUDA_ERROR_STUB_LIBRARY and CUDA_ERROR_NO_DEVICE
 _FIRST_MACOS_WITH_BF16 = (14, 0)
 _CUDA_WITH_GROUPED_KERNEL = (9, 10)  # Hopper, and the data centre GPUs of Blackwell
 _ROCM_WITHOUT_BF16 = ("gfx8", "gfx900", "gfx906", "gfx10")  # before CDNA and RDNA 3
@@ -74,6 +77,38 @@ def visible_devices() -> list[str]:
     if accelerator is None:
         return []
     return [f"{accelerator.type}:{index}" for index in range(torch.accelerator.device_count())]
+
+
+def find_driver_problems() -> list[str]:
+    """Returns why a CUDA build of torch cannot use this machine's NVIDIA driver, if it has one.
+
+    torch only warns, and then reports no GPU. Call this if `visible_devices` is empty.
+    """
+    if torch.version.cuda is None:
+        return []
+    try:
+        driver = ctypes.CDLL(_DRIVER_LIBRARY)
+    except OSError:
+        return []
+    status = driver.cuInit(0)
+    if status in _NO_GPU_ERRORS:  # also if CUDA_VISIBLE_DEVICES hides all GPUs
+        return []
+    if status:
+        return [
+            f"the NVIDIA driver cannot be initialised (CUDA error {status}). Check it with "
+            "nvidia-smi, and reboot if it was updated"
+        ]
+    version = ctypes.c_int()
+    driver.cuDriverGetVersion(ctypes.byref(version))
+    major, minor = version.value // 1000, version.value % 1000 // 10
+    needed = int(torch.version.cuda.partition(".")[0])
+    if major >= needed:
+        return []
+    wanted = f" to version {_FIRST_DRIVERS[needed]} or later" if needed in _FIRST_DRIVERS else ""
+    return [
+        f"the NVIDIA driver supports only CUDA {major}.{minor}, but torch {torch.__version__} "
+        f"needs CUDA {needed}. Update the driver{wanted}"
+    ]
 
 
 def describe_visibility() -> str:
@@ -130,19 +165,9 @@ def _check_cuda_kernels(name: str, capability: tuple[int, int]) -> None:
     targets = torch.cuda.get_arch_list()
     if not targets or any(_is_compatible_target(target, capability) for target in targets):
         return
-    oldest, newest = _CUDA_12_6_CAPABILITIES
     hint = "Install a build for a newer CUDA version from pytorch.org"
-    if capability < oldest:
-        hint = "No current build supports this GPU"
-    elif capability <= newest:
-        version = torch.__version__.partition("+")[0]
-        command = (
-            f"pip install --force-reinstall torch=={version} "
-            "--index-url https://download.pytorch.org/whl/cu126"
-        )
-        if capability < _FIRST_CUDA_WITH_TRITON:  # TRL uses Triton whenever it is installed
-            command += " && pip uninstall triton"
-        hint = f"Install a build that has them with '{command}'"
+    if capability < _FIRST_SUPPORTED_CAPABILITY:
+        hint = "No build of a version that decentra supports has them"
     raise RuntimeError(
         f"torch {torch.__version__} has no kernels for the {name} (compute capability "
         f"{capability[0]}.{capability[1]}), only for {', '.join(targets)}. {hint}"

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from decentra.config import Manifest, PeerConfig, load_toml
-from decentra.errors import ExitCode
+from decentra.errors import ExitCode, NotEnoughMemory
 from decentra.runtime import interrupts
 from tests.support.cli_lines import commands_in_comments, find_problem, root_command
 
@@ -75,7 +75,7 @@ def test_the_gpu_trainer_has_a_gpu_and_its_own_image() -> None:
 
 
 def service_of(name: str) -> configparser.SectionProxy:
-    unit = configparser.ConfigParser(interpolation=None)
+    unit = configparser.ConfigParser(interpolation=None, strict=False)
     unit.read(DEPLOY / f"decentra-{name}.service")
     return unit["Service"]
 
@@ -97,6 +97,7 @@ def test_a_unit_restarts_neither_after_its_end_nor_after_a_final_error(name: str
 
     assert service["Restart"] == "on-failure"
     assert set(map(int, service["RestartPreventExitStatus"].split())) == final
+    assert NotEnoughMemory.exit_code not in final
     assert int(service["SuccessExitStatus"]) == interrupts.EXIT_CODE
 
 

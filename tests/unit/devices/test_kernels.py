@@ -1,5 +1,6 @@
-"""GPUs for which the installed torch has no kernels, with stand-ins for torch's device queries."""
+"""GPUs and drivers that the installed torch cannot use, with stand-ins for the device queries."""
 
+import ctypes
 from types import SimpleNamespace
 
 import pytest
@@ -36,10 +37,8 @@ def imitate(monkeypatch: pytest.MonkeyPatch, targets: str, *cards: int | str) ->
 @pytest.mark.parametrize(
     ("targets", "card", "remedy"),
     [
-        (CUDA_13, 61, "cu126 && pip uninstall triton"),
-        (CUDA_13, 70, "cu126'"),
-        (f"{CUDA_13} compute_120", 61, "cu126"),
-        (CUDA_13, 37, "No current build"),
+        (CUDA_13, 70, "No build"),
+        (f"{CUDA_13} compute_120", 61, "No build"),
         (CUDA_12_6, 120, "newer CUDA version"),
         ("sm_100a compute_100a", 103, "newer CUDA version"),
         (ROCM, "gfx1031", "HSA_OVERRIDE_GFX_VERSION"),
@@ -83,3 +82,33 @@ def test_a_supported_gpu_is_used_beside_an_old_one(monkeypatch: pytest.MonkeyPat
     finding = check_accelerators()
     assert finding.level is Level.WARN
     assert "cuda:0 cannot be used" in finding.detail
+
+
+def imitate_driver(monkeypatch, status, cuda_version):
+    """Makes a build of torch for CUDA 13 find no GPU, beside an NVIDIA driver."""
+
+    def get_version(pointer):
+        ctypes.cast(pointer, ctypes.POINTER(ctypes.c_int)).contents.value = cuda_version
+
+    driver = SimpleNamespace(cuInit=lambda _flags: status, cuDriverGetVersion=get_version)
+    monkeypatch.setattr(ctypes, "CDLL", lambda _name: driver)
+    monkeypatch.setattr(torch.version, "cuda", "13.2")
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: None)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+
+
+@pytest.mark.parametrize(
+    ("status", "cuda_version", "remedy"),
+    [(0, 12040, "only CUDA 12.4.*version 580"), (803, 13000, "CUDA error 803.*reboot")],
+)
+def test_an_unusable_driver_is_refused_with_a_remedy(status, cuda_version, remedy, monkeypatch):
+    imitate_driver(monkeypatch, status, cuda_version)
+    assert check_accelerators().level is Level.FAIL
+    with pytest.raises(ConfigError, match=f"{remedy}.*--device cpu"):
+        choose_accelerators(read_machine(), PlanRequest())
+    assert choose_accelerators(read_machine("cpu"), PlanRequest(device="cpu")) == []
+
+
+def test_an_old_driver_without_a_gpu_is_no_problem(monkeypatch):
+    imitate_driver(monkeypatch, 100, 12040)
+    assert choose_accelerators(read_machine(), PlanRequest()) == []
