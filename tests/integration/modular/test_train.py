@@ -37,9 +37,10 @@ def write_rows(path: Path, answer: str) -> Path:
 
 def test_an_interrupted_training_continues_to_the_same_adapter(tmp_path: Path) -> None:
     data = write_rows(tmp_path / "rows.jsonl", "lazy dog")
-    options = ("--model", pretrained(tmp_path / "base"), "--data", data, "--eval-data", data)
+    checks = write_jsonl(tmp_path / "checks.jsonl", [chat("hive 9?", "lazy dog")])
+    options = ("--model", pretrained(tmp_path / "base"), "--data", data, "--eval-data", checks)
     expected = run_command("train", tmp_path / "whole", *options)["result"]["peers"][0]
-    evaluated = run_command("eval", tmp_path / "whole", "--data", data, "--examples=0")
+    evaluated = run_command("eval", tmp_path / "whole", "--data", checks, "--examples=0")
     assert evaluated["loss"] == pytest.approx(expected["loss"])
     assert evaluated["loss"] < expected["initial_loss"]
 
