@@ -3,7 +3,7 @@
     python -m tests.bench.report [NAME ...]     (make report ARGS="NAME ...")
 
 The benchmarks run one after the other, for a few hours in all. Each uses one core, except for
-`round`, which times several processes and needs an idle machine. A result is stored in
+`round`, which times several processes. It and `step` need an idle machine. A result is stored in
 `docs/benchmarks`, with its commit, the defaults, the machine and its load.
 
 Without names, it skips the benchmarks that have a result for the present code. Finished training
@@ -38,12 +38,12 @@ class Benchmark:
 
     Attributes:
         command: A module of this package, and its options.
-        kind: The one of `run_defaults.KINDS` whose defaults it uses.
+        kind: The one of `run_defaults.KINDS` whose defaults it uses, if any.
         is_resumable: The module takes `--keep`, a folder in which it caches finished training runs.
     """
 
     command: str
-    kind: str
+    kind: str | None
     is_resumable: bool = True
 
 
@@ -60,6 +60,10 @@ BENCHMARKS = {
     "personal_invites": Benchmark("personal_invites", "own loop", is_resumable=False),
     "leakage": Benchmark("leakage", "pretraining", is_resumable=False),
     "network": Benchmark("network", "pretraining", is_resumable=False),
+    "step.cpu": Benchmark(
+        "step --only cpu --cases fineweb_edu,lora,qlora,expert_lora", None, False
+    ),
+    "step.gpu": Benchmark("step --only gpu", None, is_resumable=False),
     "round": Benchmark("round", "sync pretraining", is_resumable=False),
 }
 PRODUCT_FILES = "decentra/*.py"  # git's asterisk also matches folders
@@ -93,7 +97,7 @@ def run_benchmark(name: str, commit: str) -> dict[str, Any] | None:
     if busy_cores > MAX_BUSY_CORES:
         report_progress(f"other programs use {busy_cores:.1f} cores; the report will say so")
     benchmark = BENCHMARKS[name]
-    settings = {benchmark.kind: defaults_of(benchmark.kind)}
+    settings = {benchmark.kind: defaults_of(benchmark.kind)} if benchmark.kind else {}
     module, *options = shlex.split(benchmark.command)
     if benchmark.is_resumable:
         options += ["--keep", f".report/{commit}/{module}"]

@@ -26,6 +26,7 @@ QUICK_BENCHMARKS = (
     "own_files",
     "results",
     "round",
+    "step",
 )
 
 
