@@ -15,6 +15,10 @@ from decentra.errors import ConfigError, VersionMismatch
 CURRENT_FORMAT = 15  # The format of new runs.
 SUPPORTED_FORMATS = (11, 13, 14, 15)
 
+# The first format with each of these changes to the clipping of deltas.
+FIRST_FORMAT_WITH_PERSONAL_CLIPPING = 14  # personal invites and slow trainers are treated apart
+FIRST_FORMAT_WITH_OUTLIER_BOUND = 15
+
 # The last commit that reads each format that was never released.
 _LAST_COMMITS = {
     1: "8c72f4ed",

@@ -285,6 +285,10 @@ class InnerSpec(FrozenConfig):
         return IMPLIED.lr_floor if self.lr_floor is None else self.lr_floor
 
 
+# With Adam, a step changes a weight by up to the learning rate. Full fine-tuning uses at most this.
+FINE_TUNING_STEP = 5e-5
+
+
 class OuterSpec(FrozenConfig):
     """The settings for clipping and for the outer optimizer, which turns deltas into an update."""
 
@@ -312,6 +316,15 @@ class OuterSpec(FrozenConfig):
         le=1e6,
         description="maximum averaging weight of a peer (its number of rows or tokens), as a "
         "multiple of the median weight",
+    )
+    plausible_step: float | None = Field(
+        None,
+        gt=0,
+        le=1e6,
+        description="typical change of a weight in one optimizer step, up to which a delta is not "
+        "bounded for being longer than the other peers'; default: sft.learning_rate, "
+        f"{FINE_TUNING_STEP:g} if custom loops train all weights of a pretrained transformers "
+        "model, and otherwise an estimate from the width of the layers",
     )
 
     @model_validator(mode="after")

@@ -49,8 +49,8 @@ def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
         hint = f"{trusted[0]} was invited as trusted. {allow_hint(trusted[0])}"
     return (
         f"Recent deltas were clipped: {', '.join(shares[:MAX_NAMED_PEERS])}. "
-        "Such a peer trains much more than the others, moves the weights in an opposing "
-        "direction, or sends forged deltas. "
+        "Such a peer has too high a learning rate, trains much more than the others, moves the "
+        "weights in an opposing direction, or sends forged deltas. "
         f"{hint}"
     )
 

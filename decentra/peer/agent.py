@@ -53,10 +53,11 @@ from decentra.protocol.auth.signed_log import Continuation, SignedLog
 from decentra.protocol.log_encoding import SignedEntries, parse_link, without_signature
 from decentra.protocol.messages import ClockView, Goodbye, Hello, Rejected, SwarmView
 from decentra.protocol.shards import ShardGrant
-from decentra.runs.coverage import clipping_notices
+from decentra.runs.coverage import OWN_DELTAS_CLIPPED, clipping_notices
 from decentra.runtime.transport.rate_limiter import LoopTime
 
 SWEEP_EVERY_S = timing.EXPIRY_S / 2
+NUM_NOTABLE_CLIPS = 5  # the user is told once this many deltas in a row were clipped
 
 BackgroundTask = Coroutine[Any, Any, None]
 
@@ -117,6 +118,7 @@ class Agent:
         self._trust = trust
         self._reported_wait: tuple[int, tuple[str, ...], bool] | None = None
         self._reported_clipping: set[str] = set()
+        self._num_clipped_in_a_row = 0
         self._ended_subjects: set[str] = set()
         self._disk_monitor = DiskMonitor(deps)
         self._share_notices = ShareNotices(manifest, hello)
@@ -417,6 +419,8 @@ class Agent:
         for entry in entries:
             if isinstance(entry, log.Rollback):
                 self.deps.events.emit("rolled-back", reason=entry.reason)
+            if isinstance(entry, log.Commit):
+                self._report_clipped_deltas(entry)
         if any(isinstance(entry, log.Placed) for entry in entries):
             self._report_shares()
         if any(
@@ -440,6 +444,14 @@ class Agent:
             if name not in self._reported_clipping and name == self.name:
                 self.deps.events.emit("bounded", reason=notice)
         self._reported_clipping = set(notices)
+
+    def _report_clipped_deltas(self, commit: log.Commit) -> None:
+        for delta in commit.senders:
+            if (delta.peer, delta.process) != (self.hello.peer, self.hello.process):
+                continue
+            self._num_clipped_in_a_row = self._num_clipped_in_a_row + 1 if delta.is_clipped else 0
+            if self._num_clipped_in_a_row == NUM_NOTABLE_CLIPS:
+                self.deps.events.emit("bounded", reason=OWN_DELTAS_CLIPPED)
 
     def _report_shares(self) -> None:
         for notice in self._share_notices.update(self.view.state.shares()):

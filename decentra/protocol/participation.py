@@ -14,7 +14,7 @@ All functions read the replicated `RunState` and perform no I/O.
 """
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean, median_high
 
@@ -23,6 +23,8 @@ from decentra.ids import FragmentId, PeerId, get_fragment_module, is_trained
 from decentra.protocol import log, names
 from decentra.protocol.messages import DataSize, Role
 from decentra.protocol.run_state import RunState
+
+FIRST_FORMAT_WITH_INVITE_EXPIRY = 14
 
 
 def is_ineligible(state: RunState, participant: log.Participant) -> bool:
@@ -61,7 +63,7 @@ def with_invitee(state: RunState, invitee: log.Participant) -> log.Participant |
     """
     if not state.manifest.is_sync or is_ineligible(state, invitee):
         return None
-    if state.manifest.format < 14:
+    if state.manifest.format < FIRST_FORMAT_WITH_INVITE_EXPIRY:
         invitee = replace(invitee, expires_at_s=0)
     member = state.find_member(invitee.name)
     by_name = {
@@ -139,6 +141,12 @@ def capped_step_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[st
     return {name: min(1.0, max_steps / num_steps) for name, num_steps in steps.items()}
 
 
+def kept_fractions(state: RunState, name: str) -> Iterator[float | None]:
+    """Yields a participant's `log.CommittedDelta.kept` in each round, or None if it missed it."""
+    index = list(state.participants).index(name)
+    return (_value_for_round(closed.kept, index) for closed in state.closed_rounds)
+
+
 def merged_fractions(state: RunState, name: str) -> list[float | None]:
     """Returns the fraction of a participant's work that was merged in each round.
 
@@ -148,7 +156,7 @@ def merged_fractions(state: RunState, name: str) -> list[float | None]:
     """
     index = list(state.participants).index(name)
     num_rounds = state.manifest.stop.num_sync_rounds
-    fractions = [_value_for_round(closed.kept, index) for closed in state.closed_rounds]
+    fractions = list(kept_fractions(state, name))
     sizes = [_value_for_round(closed.sizes, index) or 1 for closed in state.closed_rounds]
     for first in range(0, len(sizes), num_rounds):
         budget = range(len(sizes))[first : first + num_rounds]

@@ -10,7 +10,9 @@ response is a sequence of chunks or an error. `LocalPeer` handles requests from 
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import ClassVar, Protocol
+from typing import Annotated, ClassVar, Protocol
+
+from pydantic import Field
 
 from decentra.ids import Buffer, Digest, FragmentId, Principal
 from decentra.protocol.bounds import Count, Fraction, Many, PerExpert, PerFragment
@@ -90,6 +92,8 @@ class DeltaHeader:
         num_bytes: The length of the delta's packet.
         trained_fraction: The fraction of the round's local steps that were completed. Below 1 if
             the training loop ended early or diverged.
+        num_steps: In an asynchronous run, the number of local steps that the delta contains. 0 in
+            runs before format 15.
     """
 
     fragment: FragmentId
@@ -97,6 +101,7 @@ class DeltaHeader:
     tokens: PerExpert[Count] = ()
     num_bytes: Count = 0
     trained_fraction: Fraction = 1.0
+    num_steps: Annotated[Count, Field(exclude_if=lambda value: value == 0)] = 0
 
 
 @dataclass(frozen=True, slots=True)

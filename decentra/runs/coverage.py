@@ -12,7 +12,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import TypedDict
 
 from decentra.config import RunKind
@@ -27,6 +27,12 @@ MIN_COVERAGE = 0.9  # Lower coverage triggers a warning.
 # is capped at a multiple of the median across peers. Warn if capped / declared steps is below this
 # ratio. Above it, the factor of two mostly makes up for the cap.
 MIN_COUNTED_FRACTION = 0.5
+# A peer with an ordinary amount of data keeps less than this only if its training is faulty.
+OUTLIER_FRACTION = 0.1
+OWN_DELTAS_CLIPPED = (
+    "this peer's deltas are much longer than the other peers', or oppose them, so the run leaves "
+    "out much of its training. If its learning rate is too high, correct it and join again"
+)
 # Warn at this many local steps per round, because peers with different data then drift apart.
 LONG_SLICE_STEPS = 100
 MAX_LISTED_PEERS = 16
@@ -202,7 +208,7 @@ def _describe_missing_work(state: RunState, name: str, num_rounds: int) -> str:
     # Occasional clipping is normal. Suggest repeating clipped rounds only if clipping was heavy,
     # or is the only cause of the low coverage.
     if not incomplete or fmean(delivered or [1]) < MIN_COVERAGE:
-        lines.append(_explain_clipping(state, participant))
+        lines.append(_explain_clipping(state, participant, delivered))
         incomplete = [number for number in expected if (slices[number - 1] or 0.0) < MIN_COVERAGE]
     lines.append(_retrain_hint(state, name, incomplete))
     return "\n".join(filter(None, lines))
@@ -230,9 +236,17 @@ def _retrain_hint(state: RunState, name: str, missing_rounds: Sequence[int]) -> 
     return "After the last round, 'decentra resume' has all peers repeat their epochs."
 
 
-def _explain_clipping(state: RunState, participant: log.Participant) -> str:
+def _explain_clipping(
+    state: RunState, participant: log.Participant, merged_fractions: Sequence[float]
+) -> str:
     if participant.name in state.allowed or not state.manifest.outer.clipping:
         return "Its deltas are no longer compared with those of other peers."
+    is_large = participation.counted_fractions(state).get(participant.name, 1.0) < 1
+    if not is_large and 0 < median(merged_fractions or [0]) < OUTLIER_FRACTION:
+        return (
+            "Its deltas were far longer than the other peers', so they were left out almost "
+            "entirely. The usual cause is a learning rate that is much too high."
+        )
     return (
         "This peer may have much more data or different topics, may have changed its data or ended "
         f"its loop early, or may be malicious. {allow_hint(participant.name)}"

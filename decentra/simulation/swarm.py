@@ -13,7 +13,7 @@ optimizer, L layers, E experts.
 """
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -29,6 +29,7 @@ from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.deltas.outer.clipping import Clipper, WeightedDelta
 from decentra.deltas.outer.optimizers import OuterOptimizer, make_outer_optimizer
+from decentra.deltas.outer.outliers import is_established
 from decentra.deltas.outer.round import Round, RoundResult, SliceRound, reduce_round
 from decentra.errors import ConfigError
 from decentra.ids import FragmentId, PeerId, get_experts, is_trained
@@ -201,6 +202,7 @@ class _Peer:
         pending_updates: The pending updates that have not yet been applied to the peer's local
             weights.
         sent: The peer's step and token counts when it sent its latest delta.
+        kept: The merged fraction of each round's delta, averaged over the fragments by size.
     """
 
     learner: Learner
@@ -212,6 +214,7 @@ class _Peer:
     routed_LE: Tensor | None = None
     steps: range = range(0)
     merged_steps: float = 0.0
+    kept: defaultdict[int, float] = field(default_factory=lambda: defaultdict(float))
     sent: Counters = field(default_factory=Counters)
 
     @property
@@ -474,7 +477,8 @@ class SimulatedSwarm:
                     delta.decoded(fragment), delta.tokens, packet=delta.packet
                 )
                 forge = peer.learner.forge
-                deltas[name] = honest_delta if forge is None else forge(fragment, honest_delta)
+                sent = honest_delta if forge is None else forge(fragment, honest_delta)
+                deltas[name] = replace(sent, num_steps=delta.num_covered_steps)
         return deltas
 
     def _reduce(self, fragment: Fragment, deltas: Mapping[PeerId, WeightedDelta]) -> RoundResult:
@@ -516,7 +520,12 @@ class SimulatedSwarm:
         steps = {name: fractions[name] * len(peer.steps) for name, peer in self._peers.items()}
         progress = (self.num_rounds - 1) / self._manifest.stop.num_sync_rounds
         total_steps = {name: declared[name] for name in self._peers}
-        return SliceRound(steps, progress, self.is_over, total_steps)
+        established = [
+            name
+            for name, peer in self._peers.items()
+            if is_established(map(peer.kept.get, range(1, self.num_rounds)))
+        ]
+        return SliceRound(steps, progress, self.is_over, total_steps, established)
 
     def _apply(self, fragment: Fragment, result: RoundResult) -> None:
         """Adds the update to the global weights and queues the change to each peer's weights.
@@ -533,6 +542,8 @@ class SimulatedSwarm:
                 peer.pending_updates[fragment.id] = update_N.sub(local_N, alpha=step_fraction)
                 merged_fraction = fmean(result.deltas[name].fractions or [1])
                 peer.merged_steps += merged_fraction * len(peer.steps) / len(peer.trackers)
+                num_trained = sum(map(len, peer.live.values()))
+                peer.kept[self.num_rounds] += merged_fraction * fragment.num_elements / num_trained
             elif fragment.id in peer.trackers:
                 peer.pending_updates[fragment.id] = update_N
 

@@ -2,8 +2,8 @@
 
     python -m tests.bench.personal_invites [--json]
 
-Simulated peers with 300 rows each train a small classifier in a synchronous run. Each figure is an
-accuracy in percent, as the mean of three seeds.
+Simulated peers train a small classifier in a synchronous run. Each figure is the first peer's
+accuracy in percent, as the mean of seeds 0 to 2. The clipping was tuned on seeds 100 to 103.
 """
 
 from dataclasses import replace
@@ -14,10 +14,16 @@ from tests.support.classifier_group import ALL, HIGH, LOW, Group
 
 GROUPS = {
     "other_classes": Group([HIGH, LOW, LOW], [300] * 3),
+    "other_classes_converged": Group([HIGH, LOW, LOW], [3000] * 3),
     "same_classes": Group([ALL] * 3, [300] * 3),
     "reversed": Group([ALL] * 4, [300] * 4, attack=Attack("reversed")),
+    "reversed_3": Group([ALL] * 4, [300] * 4, attack=Attack("reversed", scale=3)),
+    "reversed_10": Group([ALL] * 4, [300] * 4, attack=Attack("reversed", scale=10)),
     "reversed_100": Group([ALL] * 4, [300] * 4, attack=Attack("reversed", scale=100)),
     "noise_100": Group([ALL] * 4, [300] * 4, attack=Attack("random", scale=100)),
+    "pair": Group([ALL] * 2, [300] * 2),
+    "pair_high_lr": Group([ALL] * 2, [300] * 2, lr_factor=100),
+    "pair_low_lr": Group([ALL] * 2, [300] * 2, lr_factor=0.01),
 }
 
 

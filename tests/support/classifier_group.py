@@ -1,6 +1,6 @@
 """Simulated peers that train a small classifier, each on its own classes."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 import decentra
+from decentra.config.formats import CURRENT_FORMAT
 from decentra.config.manifest import Mode
 from decentra.runs.run_dir import RunDir
 from decentra.simulation.arms import read_initial_weights
@@ -18,7 +19,12 @@ from tests.support.attacks import Attack
 SEEDS = range(3)
 BATCH_SIZE = 8
 NUM_ROUNDS = 20
+SGD, ADAM = (torch.optim.SGD, 0.02), (torch.optim.Adam, 2e-3)
 LOW, HIGH, ALL = range(5), range(5, 10), range(10)
+
+
+def make_mlp() -> nn.Module:
+    return nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10))
 
 
 @dataclass(frozen=True)
@@ -30,14 +36,17 @@ class Group:
     mode: Mode = "sync"
     is_clipped: bool = True
     is_personal: bool = True
-    format: int = 14
+    format: int = CURRENT_FORMAT
     attack: Attack | None = None  # of the last peer
+    lr_factor: float = 1.0  # of the last peer
+    uses_adam: bool = False
+    make_model: Callable[[], nn.Module] = make_mlp
 
     def accuracies(self, seed: int) -> Tensor:
         """Returns the final accuracy on each peer's classes, in percent."""
         torch.manual_seed(seed)
         centres = torch.randn(10, 32)
-        model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 10))
+        model = self.make_model()
 
         def draw(classes: range, count: int) -> tuple[Tensor, Tensor]:
             labels = torch.tensor(classes)[torch.arange(count) % len(classes)]
@@ -46,7 +55,10 @@ class Group:
         tests = [draw(classes, 1000) for classes in self.classes]
         learners = {}
         for index, each in enumerate(zip(self.classes, self.num_rows, strict=True)):
-            learner = make_learner(model, *draw(*each))
+            factor = self.lr_factor if index == len(self.classes) - 1 else 1.0
+            optimizer_class, lr = ADAM if self.uses_adam else SGD
+            optimizer = optimizer_class(model.parameters(), lr=factor * lr)
+            learner = make_learner(model, optimizer, *draw(*each))
             learners[f"peer-{index}"] = replace(learner, has_personal_invite=self.is_personal)
         if self.attack is not None:
             learners[max(learners)] = replace(learners[max(learners)], forge=self.attack.forge)
@@ -62,6 +74,7 @@ class Group:
             weights = read_initial_weights(run, manifest)
         manifest = manifest.model_copy(update={"format": self.format})
         SimulatedSwarm(manifest, common, weights, learners).run()
+        model.eval()
         hits = [model(inputs).argmax(dim=1) == labels for inputs, labels in tests]
         return 100 * torch.stack(hits).float().mean(dim=1)
 
@@ -70,8 +83,9 @@ class Group:
         return torch.stack([self.accuracies(seed) for seed in SEEDS])
 
 
-def make_learner(model: nn.Module, inputs: Tensor, labels: Tensor) -> Learner:
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
+def make_learner(
+    model: nn.Module, optimizer: torch.optim.Optimizer, inputs: Tensor, labels: Tensor
+) -> Learner:
     batches = [rows for _ in range(3) for rows in torch.randperm(len(labels)).split(BATCH_SIZE)]
 
     def step(number: int) -> None:

@@ -23,7 +23,8 @@ trimmed mean lets more of an attack through than Krum does.
 
 Steps 2 and 3 also penalise an honest peer whose data differs from all others'. For a peer with a
 personal invite, they therefore remove at most the fraction of its tokens that step 1 has capped,
-which is nothing if the peers are similarly fast. Its norm is bounded by `max_personal_norm`.
+which is nothing if the peers are similarly fast. Its norm is bounded by the `outliers` module, or
+in runs of format 14 by `max_personal_norm`.
 
 Each fragment is clipped separately. A *part* is one MoE expert within a fragment, or the entire
 fragment if it has no experts.
@@ -48,6 +49,7 @@ from torch import Tensor
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
+from decentra.deltas.outer.outliers import NOTABLE_FRACTION, TINY, OutlierBound
 from decentra.ids import PeerId
 
 MAX_INFLUENCE = 2.0
@@ -59,9 +61,6 @@ TENSOR_SLACK = 1.5
 # treated as noise.
 COSINE_NOISE = 0.02
 HISTORY_SIZE = 3  # history size per trainer, in deltas
-# A delta is reported as clipped only if it retains less than this fraction of its weight.
-NOTABLE_FRACTION = 0.6
-TINY = 1e-30
 
 
 @dataclass(frozen=True)
@@ -76,6 +75,7 @@ class WeightedDelta:
         is_clipped: Whether clipping substantially reduced the delta's contribution.
         packet: The encoded delta as received from the peer.
         age: The delta's staleness, measured in rounds since the peer's previous delta.
+        num_steps: In an asynchronous run, the number of local steps that the delta contains.
     """
 
     delta: DecodedPacket
@@ -85,6 +85,7 @@ class WeightedDelta:
     is_clipped: bool = False
     packet: bytes = field(default=b"", repr=False)
     age: int = 1
+    num_steps: int = 0
 
     def weight(self, part: int) -> float:
         """Returns the aggregation weight of the given part."""
@@ -145,7 +146,7 @@ class _PartWeights:
 
 
 def max_personal_norm(num_trainers: int) -> float:
-    """Returns the norm limit for a peer with a personal invite, relative to the median norm.
+    """Returns format 14's norm limit for a personal invite, relative to the median norm.
 
     Near the optimum the deltas sum to zero, so the delta of the only peer with different data is as
     long as all others together. The limit allows for that, and still contains a diverging peer.
@@ -214,17 +215,30 @@ class Clipper:
     Attributes:
         fragment: The fragment whose deltas are clipped.
         max_weight: The cap on a peer's token count, as a multiple of the median.
+        outlier_bounds: The state of the `outliers` module for each part, which lives as long as
+            this history.
     """
 
     fragment: Fragment
     max_weight: float = MAX_INFLUENCE
+    outlier_bounds: list[OutlierBound] = field(init=False)
     # Per-part statistics of each trainer's recent deltas, newest last.
     _history: dict[PeerId, deque[list[_PartStats]]] = field(default_factory=dict)
     _num_rounds: int = 0
     _newest_round: dict[PeerId, int] = field(default_factory=dict)  # each trainer's latest round
 
+    def __post_init__(self) -> None:
+        self.outlier_bounds = [OutlierBound(part) for part in self.fragment.parts]
+
+    @property
+    def num_trainers(self) -> int:
+        """The number of peers whose recent deltas are known."""
+        return len(self._history)
+
     def retain_only(self, trainers: Collection[PeerId]) -> None:
         """Drops the history of all peers not in `trainers`, excluding them from the median."""
+        for bound in self.outlier_bounds:
+            bound.retain_only(trainers)
         for peer in self._history.keys() - set(trainers):
             del self._history[peer]
         for peer in self._newest_round.keys() - set(trainers):
@@ -249,6 +263,8 @@ class Clipper:
         allowed: Collection[PeerId] = (),
         personal: Collection[PeerId] = (),
         slow: Collection[PeerId] = (),
+        *,
+        limits_personal: bool = False,
     ) -> ClippedDeltas:
         """Returns a round's deltas with clipped weights and token counts.
 
@@ -258,6 +274,7 @@ class Clipper:
             personal: The peers that joined with a personal invite.
             slow: The peers whose deltas cover fewer tokens. They are left out of the median if
                 enough others remain, because a slow majority would get all other deltas clipped.
+            limits_personal: Whether `max_personal_norm` applies.
         """
         part_stats, directions_N = self._measure(deltas)
         for peer, measured_parts in part_stats.items():
@@ -269,7 +286,9 @@ class Clipper:
             by_peer = {peer: part_stats[peer][index] for peer in deltas}
             caps = _influence_caps(deltas, cosine_sums[index])
             votes = self._votes(index, slow)
-            parts.append(self._weigh_tokens(index, by_peer, votes, caps, allowed, personal))
+            max_norm = max_personal_norm(len(votes)) if limits_personal else math.inf
+            max_norms = {peer: max_norm for peer in deltas if peer in personal}
+            parts.append(self._weigh_tokens(index, by_peer, votes, caps, allowed, max_norms))
 
         clipped = {}
         for peer, delta in deltas.items():
@@ -295,7 +314,7 @@ class Clipper:
         histories: Sequence[Sequence[_PartStats]],
         caps: Mapping[PeerId, float],
         allowed: Collection[PeerId],
-        personal: Collection[PeerId],
+        personal: Mapping[PeerId, float],
     ) -> _PartWeights:
         """Computes the clipped aggregation weights for one fragment part."""
         if len(histories) >= MIN_VOTERS:
@@ -408,9 +427,12 @@ def _clip_tokens(
     caps: Mapping[PeerId, float],
     max_weight: float,
     allowed: Collection[PeerId],
-    personal: Collection[PeerId],
+    personal: Mapping[PeerId, float],
 ) -> _PartWeights:
-    """Lowers each weight until the delta's influence is within its cap."""
+    """Lowers each weight until the delta's influence is within its cap.
+
+    `personal` has the norm limit of each peer with a personal invite, relative to the median norm.
+    """
     median_tokens = median_low(vote.num_tokens for vote in votes)
     reference = ReferenceNorm.from_norms(part, [vote.norms_T for vote in votes])
     max_tokens = int(max_weight * median_tokens)
@@ -433,7 +455,7 @@ def _clip_tokens(
         protected_length = 0.0
         if peer in personal:
             counted_length = length * (clipped_tokens[peer] / deltas[peer].num_tokens)
-            protected_length = min(counted_length, max_personal_norm(len(votes)))
+            protected_length = min(counted_length, personal[peer])
         max_length = max(MAX_LENGTH_RATIO, protected_length)
         is_alone = len(trained) == 1  # a single delta is bounded by `step_fraction` instead
         if length > max_length and not is_alone:

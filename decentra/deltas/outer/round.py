@@ -17,10 +17,13 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest
+from decentra.config.formats import (
+    FIRST_FORMAT_WITH_OUTLIER_BOUND,
+    FIRST_FORMAT_WITH_PERSONAL_CLIPPING,
+)
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.deltas.outer.clipping import (
-    NOTABLE_FRACTION,
     ClippedDeltas,
     Clipper,
     WeightedDelta,
@@ -28,6 +31,7 @@ from decentra.deltas.outer.clipping import (
 )
 from decentra.deltas.outer.encoding import EncodedUpdate, encode_update
 from decentra.deltas.outer.optimizers import Mean, OuterOptimizer, PeerDelta
+from decentra.deltas.outer.outliers import NOTABLE_FRACTION, OutlierBound
 from decentra.deltas.outer.slices import SliceDelta, clip_factors, protected_fractions
 from decentra.ids import BUFFER_MODULES, PeerId
 
@@ -42,12 +46,21 @@ class SliceRound:
         is_last: Whether this is the final round of the run.
         total_steps: The number of steps that each peer declares for the whole run. By default,
             they are equal.
+        established: The peers for which `outliers.is_established` holds.
     """
 
     steps: Mapping[PeerId, float]
     progress: float
     is_last: bool
     total_steps: Mapping[PeerId, int] = field(default_factory=dict)
+    established: Collection[PeerId] = ()
+
+    def uncapped_steps(self, num_rounds: int) -> dict[PeerId, float]:
+        """Returns the steps that each peer makes in this round, before `outer.max_weight`."""
+        return {
+            peer: credited and max(credited, self.total_steps.get(peer, 0) // num_rounds)
+            for peer, credited in self.steps.items()
+        }
 
 
 @dataclass(frozen=True)
@@ -89,12 +102,18 @@ class Round:
     @property
     def protected(self) -> Collection[PeerId]:
         """The peers that are not clipped for having different data. Older formats have none."""
-        return self.personal if self.manifest.format >= 14 else ()
+        return self.personal if self.manifest.format >= FIRST_FORMAT_WITH_PERSONAL_CLIPPING else ()
 
     @property
     def non_voters(self) -> Collection[PeerId]:
         """The peers whose deltas do not define the usual delta. Older formats have none."""
-        return self.slow if self.manifest.format >= 14 else ()
+        return self.slow if self.manifest.format >= FIRST_FORMAT_WITH_PERSONAL_CLIPPING else ()
+
+    @property
+    def bounds_outliers(self) -> bool:
+        """Whether the `outliers` module applies. It replaces format 14's `max_personal_norm`."""
+        manifest = self.manifest
+        return manifest.outer.clipping and manifest.format >= FIRST_FORMAT_WITH_OUTLIER_BOUND
 
 
 @dataclass(frozen=True)
@@ -123,6 +142,8 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
         TrainingError: If the outer step contains infinite or NaN values.
     """
     clipped = _clip(current, deltas)
+    if current.bounds_outliers:
+        clipped = replace(clipped, deltas=_bound_outliers(current, clipped.deltas))
     old_state_SN = current.state_SN
     if old_state_SN is None:
         num_vectors = current.optimizer.num_state_vectors
@@ -142,8 +163,11 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
     # Scale the optimizer state's change equally, so that momentum does not count it twice.
     state_SN.lerp_(old_state_SN, 1 - update.step_fraction)
 
+    # The limit on the update blames a trainer only if there is no other to compare it with. It also
+    # binds when all deltas are long, as after an outage of the host, and then only delays them.
     clipped_deltas = clipped.deltas
-    if update.step_fraction < NOTABLE_FRACTION * clipped.step_fraction:
+    is_alone = isinstance(current.bounds, Clipper) and current.bounds.num_trainers == 1
+    if is_alone and update.step_fraction < NOTABLE_FRACTION * clipped.step_fraction:
         clipped_deltas = {
             peer: replace(delta, is_clipped=True) for peer, delta in clipped_deltas.items()
         }
@@ -160,7 +184,13 @@ def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDelt
         min_age = round(1 / current.active_fraction)
         deltas = {peer: replace(deltas[peer], age=max(ages[peer], min_age)) for peer in deltas}
     if current.manifest.outer.clipping:
-        return current.bounds.clip(deltas, current.allowed, current.protected, current.non_voters)
+        return current.bounds.clip(
+            deltas,
+            current.allowed,
+            current.protected,
+            current.non_voters,
+            limits_personal=not current.bounds_outliers,
+        )
     return ClippedDeltas(dict(deltas))
 
 
@@ -182,7 +212,10 @@ def _clip_slices(
             part_deltas[peer] = SliceDelta(
                 parts[peer][index], slices.steps[peer], is_unbounded, protected
             )
-        factors_by_part.append(clip_factors(part, part_deltas, peak_lr, slices.progress))
+        factors = clip_factors(
+            part, part_deltas, peak_lr, slices.progress, limits_personal=not current.bounds_outliers
+        )
+        factors_by_part.append(factors)
 
     clipped_deltas = {}
     for peer, delta in deltas.items():
@@ -194,6 +227,42 @@ def _clip_slices(
             is_clipped=fmean(fractions) < NOTABLE_FRACTION,
         )
     return clipped_deltas
+
+
+def _bound_outliers(
+    current: Round, deltas: Mapping[PeerId, WeightedDelta]
+) -> dict[PeerId, WeightedDelta]:
+    """Lowers the scale factors and weights of the deltas that exceed the limit of `outliers`."""
+    manifest = current.manifest
+    steps: Mapping[PeerId, float]
+    if isinstance(current.bounds, SliceRound):
+        established = current.bounds.established
+        bounds = [OutlierBound(part, set(established)) for part in current.fragment.parts]
+        steps = current.bounds.uncapped_steps(manifest.stop.num_sync_rounds)
+    else:
+        bounds = current.bounds.outlier_bounds
+        steps = {peer: delta.num_steps for peer, delta in deltas.items()}
+    plausible_step = manifest.outer.plausible_step or manifest.inner_lr
+    parts = {
+        peer: split_into_parts(delta.delta, current.fragment) for peer, delta in deltas.items()
+    }
+    scales_by_part = [
+        bound.scales({peer: parts[peer][index] for peer in deltas}, steps, plausible_step)
+        for index, bound in enumerate(bounds)
+    ]
+
+    bounded = dict(deltas)
+    for peer in deltas.keys() - set(current.allowed):
+        delta = deltas[peer]
+        scales = list(enumerate(part_scales[peer] for part_scales in scales_by_part))
+        fractions = tuple(min(delta.kept(index), scale**2) for index, scale in scales)
+        bounded[peer] = replace(
+            delta,
+            weights=tuple(delta.weight(index) * scale for index, scale in scales),
+            fractions=fractions,
+            is_clipped=delta.is_clipped or fmean(fractions) < NOTABLE_FRACTION,
+        )
+    return bounded
 
 
 def _outer_step(current: Round, deltas: Mapping[PeerId, WeightedDelta], state_SN: Tensor) -> Tensor:

@@ -20,8 +20,9 @@ which contains its error-feedback residual from earlier rounds. All three bounds
 delta, provided that another peer ran at least one step.
 
 An honest peer whose data differs from all others' violates bounds 2 and 3: near the optimum, its
-delta cancels the sum of theirs. For a peer with a personal invite, `max_personal_norm` therefore
-replaces these two bounds, unless the peer outweighs all others (see `protected_fractions`).
+delta cancels the sum of theirs. They therefore do not apply to a peer with a personal invite,
+unless it outweighs all others (see `protected_fractions`). The `outliers` module bounds such a
+peer, or in runs of format 14 `max_personal_norm`.
 
 Clipping is applied per *part*, which is either one MoE expert or a fragment without experts. This
 module is stateless and performs no I/O.
@@ -44,17 +45,15 @@ from decentra.deltas.outer.clipping import (
     COSINE_NOISE,
     MAX_INFLUENCE,
     MIN_VOTERS,
-    TINY,
     ReferenceNorm,
     compare_directions,
     magnitude_from_norms,
     max_personal_norm,
     tensor_norms,
 )
+from decentra.deltas.outer.outliers import STEPS_EXPONENT, TINY
 from decentra.ids import PeerId
 
-# The delta norm grows as steps**0.75, between a random walk (0.5) and a straight line (1).
-STEPS_EXPONENT = 0.75
 # The typical and maximum change of a weight per Adam step, as multiples of the learning rate.
 TYPICAL_STEP = 0.5
 MAX_STEP = 4.0
@@ -97,7 +96,12 @@ def protected_fractions(total_steps: Mapping[PeerId, int]) -> dict[PeerId, float
 
 
 def clip_factors(
-    part: Fragment, deltas: Mapping[PeerId, SliceDelta], peak_lr: float | None, progress: float
+    part: Fragment,
+    deltas: Mapping[PeerId, SliceDelta],
+    peak_lr: float | None,
+    progress: float,
+    *,
+    limits_personal: bool = False,
 ) -> dict[PeerId, float]:
     """Returns the scale factor in [0, 1] for each delta, decoding one delta at a time.
 
@@ -106,6 +110,7 @@ def clip_factors(
         deltas: All deltas of the round.
         peak_lr: The run's peak learning rate, or None to disable the absolute limit.
         progress: The completed fraction of the training budget.
+        limits_personal: Whether `max_personal_norm` overrides `SliceDelta.protected_fraction`.
     """
     factors = {}
     norms = {}
@@ -128,11 +133,12 @@ def clip_factors(
     # norm is tiny too. A lower bound on the median protects the peers that are still learning.
     min_rms = TYPICAL_STEP * (peak_lr or 0.0) * (1 - progress) * median_steps**STEPS_EXPONENT
     reference = ReferenceNorm.from_norms(part, votes, min_rms)
+    max_protected_length = max_personal_norm(len(voters)) if limits_personal else math.inf
     min_kept = {}
     for peer in bounded_peers:
         max_length = MAX_INFLUENCE * max(1, deltas[peer].num_steps / median_steps) ** STEPS_EXPONENT
         length = reference.ratio(norms[peer])
-        protected = min(deltas[peer].protected_fraction, max_personal_norm(len(voters)) / length)
+        protected = min(deltas[peer].protected_fraction, max_protected_length / length)
         min_kept[peer] = min(factors[peer], protected)
         factors[peer] = min(factors[peer], max(protected, max_length / length))
 

@@ -202,4 +202,4 @@ def _decode(
             "malformed",
             f"expected token counts for {num_parts} parts of {fragment.id}, got {tokens[:4]}",
         )
-    return WeightedDelta(delta, tokens, packet=received.packet)
+    return WeightedDelta(delta, tokens, packet=received.packet, num_steps=received.header.num_steps)

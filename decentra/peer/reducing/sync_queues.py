@@ -15,6 +15,7 @@ disk as they arrive, and are read back one fragment at a time for merging.
 from collections.abc import Iterable, Sequence
 
 from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.outliers import is_established
 from decentra.deltas.outer.round import SliceRound
 from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import Digest, FragmentId, PeerId
@@ -258,10 +259,14 @@ def _describe_round(state: RunState, senders: Iterable[PeerId]) -> SliceRound:
     counted_fractions = participation.counted_fractions(state)
     steps = {}
     total_steps = {}
+    established = []
     for peer in senders:
         participant = state.participants[state.members[peer].name]
         assert participant.data_size is not None
         declared = participant.data_size.steps_in_round(number, state.manifest.stop.num_sync_rounds)
         steps[peer] = counted_fractions[participant.name] * len(declared)
         total_steps[peer] = participant.data_size.num_steps
-    return SliceRound(steps, state.progress or 0.0, number == state.last_round, total_steps)
+        if is_established(participation.kept_fractions(state, participant.name)):
+            established.append(peer)
+    is_last = number == state.last_round
+    return SliceRound(steps, state.progress or 0.0, is_last, total_steps, tuple(established))

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from decentra.config.formats import FIRST_FORMAT_WITH_OUTLIER_BOUND
 from decentra.errors import Refused, describe_error
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.network.links import Links
@@ -108,12 +109,15 @@ class DeltaPusher:
     def outgoing(self, fragment: FragmentId, delta: Delta) -> OutgoingDelta:
         """Returns a delta's header and packet, tagged with the id of the current host process."""
         delta_id = replace(delta.delta_id, term_id=self._view.state.term.id)
+        manifest = self._view.state.manifest
+        has_steps = not manifest.is_sync and manifest.format >= FIRST_FORMAT_WITH_OUTLIER_BOUND
         header = DeltaHeader(
             fragment,
             delta_id,
             delta.tokens,
             num_bytes=len(delta.packet),
             trained_fraction=self.trained_fraction,
+            num_steps=delta.num_covered_steps if has_steps else 0,
         )
         return OutgoingDelta(header, delta.packet)
 

@@ -64,6 +64,8 @@ class Delta:
         delta_id: Identifies the delta in the log.
         tokens: The token counts reported with the delta, in total or per expert.
         num_steps: The trainer's step count when the delta was encoded.
+        num_covered_steps: The number of steps whose progress the delta contains. If it flushes the
+            compression error of coarse deltas, their steps are included.
         is_coarse: Whether the codec has a large compression error, which must be sent in later
             deltas.
         sparse: The cached decoded packet, if the codec is sparse. Sparse packets are slow to
@@ -78,6 +80,7 @@ class Delta:
     delta_id: DeltaId
     tokens: tuple[int, ...]
     num_steps: int
+    num_covered_steps: int = 0
     is_coarse: bool = False
     sparse: DecodedPacket | None = field(default=None, compare=False)
     norm: float = math.inf
@@ -113,6 +116,7 @@ class DeltaTracker:
     num_steps: int = 0
     is_complete: bool = False
     _recent_tokens: tuple[tuple[int, ...], ...] = ()  # token counts of the last two merged deltas
+    _num_coarse_steps: int = 0  # the steps of the coarse deltas since the last precise one
     _clipped_norm: float = math.inf  # norm of the latest final delta that was clipped
 
     def encode(
@@ -155,6 +159,7 @@ class DeltaTracker:
             # delta, which contains this delta's compression error.
             tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
 
+        num_new_steps = max(0, progress.num_steps - self.num_steps)
         delta_N = torch.sub(live_N, weights_N)
         packet = encode_packet(self.fragment, delta_N, codec)
         self.delta = Delta(
@@ -162,6 +167,7 @@ class DeltaTracker:
             delta_id=delta_id,
             tokens=tokens,
             num_steps=progress.num_steps,
+            num_covered_steps=num_new_steps + (0 if is_coarse else self._num_coarse_steps),
             is_coarse=is_coarse,
             sparse=decode_packet(packet, self.fragment) if codec in SPARSE_CODECS else None,
             norm=float(delta_N.norm()) if is_last else math.inf,
@@ -232,6 +238,10 @@ class DeltaTracker:
         self.delta = None
         self.num_steps = delta.num_steps
         self.is_complete = not delta.is_coarse
+        if delta.is_coarse:
+            self._num_coarse_steps += delta.num_covered_steps
+        elif step_fraction == 1:
+            self._num_coarse_steps = 0
         # If a final delta was clipped, send the remainder, as long as its norm keeps decreasing.
         if step_fraction < 1 and delta.norm < self._clipped_norm:
             self.is_complete = False

@@ -18,6 +18,7 @@ from decentra.protocol.coordination.recovery import Recovery
 from decentra.protocol.messages import ClockView
 from decentra.protocol.names import MAX_LISTED_PEERS, list_peers
 
+MIN_JUDGED_DELTAS = 8
 NUM_RECENT_DELTAS = 32  # the number of deltas per trainer in `ClippingHistory`
 NUM_TIMED_ROUNDS = 8
 STALL_FACTOR = 10  # A round is stalled if it takes this many times longer than all recent rounds.
@@ -45,11 +46,17 @@ class ClippingHistory:
             del self._clipped_flags[peer]
 
     def fractions(self) -> tuple[tuple[PeerId, float], ...]:
-        """Returns (peer, fraction of recent deltas clipped) for each peer with clipped deltas."""
+        """Returns (peer, fraction of recent deltas clipped) for each peer with clipped deltas.
+
+        A short history counts as unclipped for the rest. The first deltas after a restart of the
+        host are long for honest reasons, and would otherwise be all that there is.
+        """
         fractions = []
         for peer, recent in sorted(self._clipped_flags.items()):
             if any(recent):
-                fractions.append((peer, round(sum(recent) / len(recent), 2)))
+                fractions.append(
+                    (peer, round(sum(recent) / max(len(recent), MIN_JUDGED_DELTAS), 2))
+                )
         return tuple(fractions)
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from torch import Tensor, nn
 
 from decentra.config import Manifest, ModelSize, RunKind, Settings, merge_settings, parse_config
+from decentra.config.sections import FINE_TUNING_STEP
 from decentra.deltas.fragments.flatten import flatten
 from decentra.deltas.fragments.layout import get_custom_parameter_module
 from decentra.deltas.fragments.unshared import (
@@ -108,15 +109,17 @@ def create_custom_run(
     default_settings = (
         defaults.adapter(num_trained, early_manifest) if is_adapter else defaults.ALL_WEIGHTS
     )
+    # transformers remembers the folder that it loaded. The script may have loaded more since.
+    source = getattr(model, "name_or_path", None)
+    is_fine_tuned = bool(source) and not is_adapter and early_manifest.inner_lr is None
     merged = merge_settings(
         default_settings,
+        {"outer": {"plausible_step": FINE_TUNING_STEP} if is_fine_tuned else {}},
         {"kind": RunKind.CUSTOM, "placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
         {"codec": defaults.update_codec(early_manifest, default_settings["codec"]["name"])},
         user_settings,
     )
     files = {**files, EXPORTED_TENSORS_FILE: json.dumps(saved_names).encode()}
-    # transformers remembers the folder that it loaded. The script may have loaded more since.
-    source = getattr(model, "name_or_path", None)
     if source and isinstance(source, str) and Path(source, ANCESTRY_FILE).is_file():
         files = {**files, PARENTS_FILE: read_parents([], Path(source)).to_bytes()}
     draft = parse_config(Manifest, merged, "init")

@@ -119,7 +119,7 @@ def test_a_delta_without_steps_has_to_pass_the_test_of_direction(tmp_path: Path)
 
 @pytest.mark.parametrize("scale", [0, 1e-6, -1e-6])
 def test_a_delta_without_steps_bounds_no_other(tmp_path: Path, scale: float) -> None:
-    deltas = [10 * delta_of(0, 1), delta_of(1, 1), scale * delta_of(0)]
+    deltas = [20 * delta_of(0, 1), 7 * delta_of(1, 1), scale * delta_of(0)]
     assert merge(tmp_path, deltas, [5, 5, 0])[1][:2] == [1, 1]
 
 

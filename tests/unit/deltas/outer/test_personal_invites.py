@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from torch import nn
 
 from decentra.config.manifest import Mode
 from tests.support.attacks import ATTACKS, Attack
@@ -46,3 +47,42 @@ def test_a_diverging_peer_with_a_personal_invite_is_contained() -> None:
     group = Group([ALL] * 4, [300] * 4, attack=Attack("random", scale=100))
     assert group.all_accuracies().mean() > 65
     assert replace(group, is_clipped=False).accuracies(seed=0).mean() < 50
+
+
+@pytest.mark.parametrize(("mode", "scale"), [("sync", 3), ("sync", 100), ("async", 10)])
+def test_a_peer_that_reverses_its_deltas_is_contained(mode: Mode, scale: int) -> None:
+    group = Group([ALL] * 4, [300] * 4, mode, attack=Attack("reversed", scale=scale))
+    assert group.all_accuracies().mean() > 70
+
+
+def test_the_only_peer_with_other_classes_is_not_taken_for_a_mirror_at_convergence() -> None:
+    group = Group([HIGH, LOW, LOW, LOW], [3000] * 4, uses_adam=True, make_model=make_linear)
+    unclipped = replace(group, is_clipped=False)
+    assert group.accuracies(seed=0)[0] > unclipped.accuracies(seed=0)[0] - 2
+
+
+@pytest.mark.parametrize("mode", ["sync", "async"])
+@pytest.mark.parametrize("is_personal", [True, False])
+def test_one_of_two_peers_cannot_ruin_the_model(mode: Mode, is_personal: bool) -> None:
+    pair = Group(
+        [ALL] * 2, [300] * 2, mode, is_personal=is_personal, uses_adam=True, make_model=make_deep
+    )
+    mistaken = replace(pair, lr_factor=100)
+    assert mistaken.accuracies(seed=0)[0] > pair.accuracies(seed=0)[0] - 5
+    assert replace(mistaken, format=14).accuracies(seed=0)[0] < 50
+
+
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_a_peer_with_tiny_deltas_does_not_throttle_the_other(mode: Mode) -> None:
+    pair = Group([ALL] * 2, [300] * 2, mode, lr_factor=1e-6, uses_adam=True)
+    unclipped = replace(pair, is_clipped=False)
+    assert pair.accuracies(seed=0)[0] > unclipped.accuracies(seed=0)[0] - 1
+
+
+def make_linear() -> nn.Module:
+    return nn.Linear(32, 10)
+
+
+def make_deep() -> nn.Module:
+    hidden = [nn.Linear(32, 512), nn.ReLU(), nn.Linear(512, 64), nn.ReLU()]
+    return nn.Sequential(*hidden, nn.Linear(64, 10))
