@@ -98,6 +98,8 @@ class StepReport:
         max_held_experts: The maximum number of experts that fit in the trainer's memory, if known.
         shards: The trainer's position in the run's public dataset, or None if it does not read that
             dataset.
+        owes_evaluation: Whether the trainer will evaluate the last weights if it gets an
+            `end_reason`, and has not done so yet.
     """
 
     TAG: ClassVar[str] = "steps"
@@ -114,6 +116,7 @@ class StepReport:
     has_own_end: bool = False
     max_held_experts: int | None = None
     shards: ShardReport | None = None
+    owes_evaluation: bool = False
 
 
 @dataclass(frozen=True)
@@ -169,9 +172,13 @@ class RequestServed:
 
 @dataclass(frozen=True)
 class EvaluationWanted:
-    """Signals that the trainer is waiting for an `EvaluationRequest`."""
+    """Signals that the trainer is waiting for an `EvaluationRequest`.
+
+    With `is_initial`, it asks for the run's initial weights instead of the newest ones.
+    """
 
     TAG: ClassVar[str] = "evaluation-wanted"
+    is_initial: bool = False
 
 
 @dataclass(frozen=True)
@@ -277,6 +284,7 @@ class EvaluationRequest:
     """Asks the trainer to evaluate the global weights, and to respond when it is done.
 
     The buffers of `fragments` hold the global model after round `round`, and `weights` is its hash.
+    There are no fragments if the wanted weights are unavailable.
     """
 
     TAG: ClassVar[str] = "evaluate"
@@ -308,8 +316,8 @@ class TrainerSchedule:
         num_rounds: The number of rounds that the run has completed.
         weights_to_validate: The hash of the global model. Only set while all peers should compute
             its validation loss.
-        end_reason: The reason why the run is stopping. Set while the run waits for this trainer's
-            final validation loss.
+        end_reason: The reason why training is over. Set while the sidecar waits for this trainer's
+            validation loss of the last weights.
         lr_factor: The learning rate multiplier set by `decentra rollback --lr-factor`.
         stage_lr_factor: The ratio of the current learning rate to the one in the manifest. Only set
             after the first stage.

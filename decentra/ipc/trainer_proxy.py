@@ -69,6 +69,7 @@ class TrainerTotals:
         total_steps: The trainer's total number of steps over all epochs, in a synchronous run.
         has_own_end: Whether the trainer will leave without waiting for the other peers.
         num_overflow_reports: How often the trainer has reported overflow at every loss scale.
+        owes_evaluation: Whether the trainer has yet to evaluate the last weights.
     """
 
     num_steps: int = 0
@@ -83,12 +84,13 @@ class TrainerTotals:
     total_steps: int | None = None
     has_own_end: bool = False
     num_overflow_reports: int = 0
+    owes_evaluation: bool = False
 
     @property
     def urgent_values(self) -> object:
         """The values that should be reported to the host as soon as they change."""
         evaluation = (self.held_out_weights, self.held_out_losses, self.stats.initial_general_loss)
-        return evaluation, self.stats.earlier_sets, self.stats.prompt_format
+        return evaluation, self.stats.earlier_sets, self.stats.prompt_format, self.owes_evaluation
 
 
 @dataclass(frozen=True)
@@ -146,6 +148,7 @@ class TrainerProxy:
         has_changes: Set when `totals` has a new evaluation or prompt format. The caller clears it.
         evaluation_requested: Set when the trainer waits for `serve_evaluation`. The caller clears
             it.
+        wants_initial_weights: Whether that request is for the run's initial weights.
         is_paused: True until `start_training`.
         shard_report: The trainer's position in the run's public dataset, if it reads one.
         is_finished: Whether the trainer has taken its last step.
@@ -175,6 +178,7 @@ class TrainerProxy:
         self.trained: frozenset[FragmentId] = frozenset()
         self._on_steps: Callable[[], None] = lambda: None
         self.evaluation_requested = asyncio.Event()
+        self.wants_initial_weights = False
         self.has_changes = asyncio.Event()
         self.is_paused = True
         self.shard_report: ShardReport | None = None
@@ -334,6 +338,7 @@ class TrainerProxy:
             case messages.SpareMemory():
                 self._adapt_to_memory(message.num_bytes)
             case messages.EvaluationWanted():
+                self.wants_initial_weights = message.is_initial
                 self.evaluation_requested.set()
             case messages.StepsOverflow():
                 self._sent_limit = None  # The trainer has set its own limit.
@@ -352,6 +357,7 @@ class TrainerProxy:
     def _record(self, report: messages.StepReport) -> None:
         self.shard_report = report.shards
         has_new_total = report.total_steps != self.totals.total_steps
+        has_evaluated_last = self.totals.owes_evaluation and not report.owes_evaluation
         held_out_losses = (
             _if_finite(report.held_out_loss),
             _if_finite(report.initial_held_out_loss),
@@ -364,10 +370,11 @@ class TrainerProxy:
             held_out_weights=report.held_out_weights,
             stats=report.stats,
             total_steps=report.total_steps,
+            owes_evaluation=report.owes_evaluation,
         )
         if self.totals.urgent_values != old_values:
             self.has_changes.set()
-        if has_new_total:
+        if has_new_total or has_evaluated_last:
             self._on_steps()
         if report.num_steps:  # A periodic report of the same step may have had older counts.
             self._routed_tokens = report.expert_tokens
@@ -551,7 +558,8 @@ class TrainerProxy:
         # The trainer owns the buffers until it responds, so the task must keep running even if the
         # caller is cancelled.
         read_task.add_done_callback(_ignore_outcome)
-        return await asyncio.shield(read_task)
+        await asyncio.wait([read_task])  # `asyncio.shield` would log an error after a cancellation
+        return read_task.result()
 
     async def _read[T](
         self, fragments: frozenset[FragmentId], callback: Callable[[], Awaitable[T]]
@@ -561,13 +569,13 @@ class TrainerProxy:
             return await callback()
 
     async def serve_evaluation(
-        self, fill: Callable[[Collection[FragmentId]], Awaitable[tuple[int, Digest]]]
+        self, fill: Callable[[Collection[FragmentId]], Awaitable[tuple[int, Digest] | None]]
     ) -> None:
         """Asks the trainer to evaluate the global model, and waits for it to finish.
 
         Args:
             fill: Copies the global weights of the given fragments with `memory.fill`, and returns
-                their round and their digest.
+                their round and their digest. It returns None if it cannot provide the weights.
 
         Raises:
             TrainingError: The trainer has exited.
@@ -576,8 +584,15 @@ class TrainerProxy:
         with self._throughput.paused():  # The host would otherwise classify the trainer as slow.
             async with self._reserve_lock, self._reserved(fragments):
                 await self._wait_for_answers(fragments)  # The buffers may hold unapplied changes.
-                num_rounds, weights = await fill(fragments)
-                await self._channel.request_evaluation(fragments, num_rounds, weights)
+                if version := await fill(fragments):
+                    await self._channel.request_evaluation(fragments, *version)
+                else:
+                    await self._channel.request_evaluation((), 0, NO_DIGEST)
+
+    @property
+    def swaps_all_fragments(self) -> bool:
+        """Whether an evaluation replaces all shared weights, so that it can be of any round."""
+        return len(self._changing_fragments) == len(self.layout.fragments)
 
     @asynccontextmanager
     async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:

@@ -18,7 +18,12 @@ from statistics import median
 from decentra.ids import PeerId
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.membership import PeerRecord
-from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
+from decentra.protocol.evaluation import (
+    FIRST_FORMAT_WITH_FINAL_LOSSES,
+    NO_WEIGHTS,
+    PeerEvaluation,
+    TrainingStats,
+)
 from decentra.runs.learning import with_supporting_records
 from decentra.runs.losses import without_discarded
 from decentra.runtime.system import EventSink
@@ -83,8 +88,10 @@ class EvaluationLog:
     async def run(self) -> None:
         """Samples periodically until cancelled. A write failure is reported once, not raised."""
         while True:
-            await asyncio.sleep(SAMPLE_INTERVAL_S)
-            self.sample()
+            try:
+                await asyncio.sleep(SAMPLE_INTERVAL_S)
+            finally:  # a host may be stopped right after the final losses have arrived
+                self.sample()
 
     def sample(self) -> None:
         """Records any new evaluations from the trainers' reports."""
@@ -118,6 +125,8 @@ class EvaluationLog:
         counters = trainer.counters
         if counters.branch != self._coordinator.state.branch or counters.state == "trial":
             return None
+        manifest = self._coordinator.state.manifest
+        has_digests = not manifest.is_sync and manifest.format >= FIRST_FORMAT_WITH_FINAL_LOSSES
         num_rounds = self._coordinator.state.num_rounds
         reported = PeerEvaluation(
             peer=trainer.peer,
@@ -131,13 +140,13 @@ class EvaluationLog:
             training_loss=counters.loss,
             work=counters.work,
             branch=counters.branch,
+            weights=counters.held_out_weights if has_digests else NO_WEIGHTS,
         )
         curve = self._curves.get(trainer.peer, ())
         if _is_new(reported, curve):
-            stats = self._with_base_loss(counters.stats)
-            if not self._coordinator.state.manifest.is_sync:
-                stats = _with_first_losses(stats, curve)
-            return replace(reported, stats=stats)
+            if curve and not manifest.is_sync:
+                reported = _with_initial_losses(reported, curve[-1])
+            return replace(reported, stats=self._with_base_loss(reported.stats))
         if curve and not trainer.is_live and counters.num_steps > curve[-1].work.num_steps:
             return replace(curve[-1], work=counters.work)  # record the peer's final work counts
         return None
@@ -191,22 +200,18 @@ class EvaluationLog:
             self._must_rewrite = False
 
 
-def _with_first_losses(stats: TrainingStats, curve: Sequence[PeerEvaluation]) -> TrainingStats:
-    """Fills in missing initial losses on earlier sets with the first losses that were recorded.
-
-    A peer that joins late or restarts may no longer be able to evaluate the initial weights.
-    """
-    first = (
-        {earlier_set.name: earlier_set.initial_loss for earlier_set in curve[-1].stats.earlier_sets}
-        if curve
-        else {}
+def _with_initial_losses(reported: PeerEvaluation, previous: PeerEvaluation) -> PeerEvaluation:
+    """Keeps the recorded initial losses of a restarted peer that can no longer measure them."""
+    initial_loss = reported.initial_held_out_loss
+    if initial_loss is None and reported.stats.held_out_id == previous.stats.held_out_id:
+        initial_loss = previous.initial_held_out_loss
+    recorded = {each.name: each.initial_loss for each in previous.stats.earlier_sets}
+    sets = tuple(
+        replace(each, initial_loss=recorded.get(each.name)) if each.initial_loss is None else each
+        for each in reported.stats.earlier_sets
     )
-    sets = []
-    for earlier_set in stats.earlier_sets:
-        candidates = (earlier_set.initial_loss, first.get(earlier_set.name), earlier_set.loss)
-        initial_loss = next((loss for loss in candidates if loss is not None), None)
-        sets.append(replace(earlier_set, initial_loss=initial_loss))
-    return replace(stats, earlier_sets=tuple(sets))
+    stats = replace(reported.stats, earlier_sets=sets)
+    return replace(reported, initial_held_out_loss=initial_loss, stats=stats)
 
 
 def _is_new(reported: PeerEvaluation, curve: Sequence[PeerEvaluation]) -> bool:
@@ -223,7 +228,8 @@ def _is_new(reported: PeerEvaluation, curve: Sequence[PeerEvaluation]) -> bool:
     last = curve[-1]
     if bool(reported.stats.loss_rise) != bool(last.stats.loss_rise):
         return True
-    if is_evaluated and (reported.round, losses) != (last.round, _evaluated_losses(last)):
+    is_other_model = (reported.round, reported.weights) != (last.round, last.weights)
+    if is_evaluated and (is_other_model or losses != _evaluated_losses(last)):
         return True
     has_trained = reported.training_loss not in (None, last.training_loss)
     has_trained |= reported.stats.logged not in ((), last.stats.logged)

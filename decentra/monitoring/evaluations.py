@@ -6,14 +6,21 @@ aggregates those reports, and performs no I/O.
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from statistics import median
 
 from decentra.config import Manifest, RunKind
 from decentra.monitoring.metrics import format_metric
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.results import set_label
 from decentra.protocol.run_state import RunState
-from decentra.runs.losses import current_evaluations, divergence_warning, newest_per_peer
+from decentra.runs.losses import (
+    current_evaluations,
+    divergence_warning,
+    group_by_rows,
+    held_out_results,
+    known_median,
+    lacks_final_loss,
+    newest_per_peer,
+)
 from decentra.runtime.units import format_truncated_list
 
 MAX_NAMED_PEERS = 6  # maximum number of peers listed in one sentence
@@ -23,7 +30,8 @@ MAX_NAMED_PEERS = 6  # maximum number of peers listed in one sentence
 class EvaluationSummary:
     """The evaluation results of the shared model.
 
-    The figures are medians over the peers, so that no single peer determines them.
+    The figures are medians over the peers' validation sets, so that no single peer determines them.
+    Once a run has ended, they describe its final model, and are None if no peer has evaluated that.
 
     Attributes:
         held_out_loss: The model's loss on the peers' held-out data.
@@ -68,19 +76,30 @@ def summarise_evaluations(
     """
     newest = newest_per_peer(evaluations)
     current = current_evaluations(newest, state)
-    evaluated = [item for item in current if item.held_out_loss is not None]
+    results = held_out_results(newest, state)
+    is_outdated = lacks_final_loss(newest, state)
 
-    loss = _median(item.held_out_loss for item in evaluated)
-    initial_loss = _median(item.initial_held_out_loss for item in evaluated)
+    loss = _median(item.held_out_loss for item in results)
+    initial_losses = [item.initial_held_out_loss for item in results]
+    # A median over fewer sets would not be comparable with the loss.
+    initial_loss = None if None in initial_losses else _median(initial_losses)
     forgetting = _median(item.stats.forgetting for item in current)
     sentences = []
     if loss is not None:
         loss_text = f"{loss:.3f} {loss_unit(state.manifest)}".strip()
         if initial_loss is not None:
             loss_text += f", initially {initial_loss:.3f}"
-        sentences.append(f"Held-out loss: {loss_text} ({_describe_coverage(evaluated)}).")
-        uncovered = {*trainers, *(item.name for item in newest)} - {item.name for item in evaluated}
-        if uncovered:
+        covered = [
+            item.name
+            for group in group_by_rows(newest)
+            if {item.peer for item in group} & {result.peer for result in results}
+            for item in group
+        ]
+        title = "Held-out loss"
+        if is_outdated:
+            title = "No peer has evaluated the final weights. Held-out loss of earlier weights"
+        sentences.append(f"{title}: {loss_text} ({_describe_coverage(results, covered)}).")
+        if uncovered := {*trainers, *(item.name for item in newest)} - set(covered):
             names = format_truncated_list(sorted(uncovered), MAX_NAMED_PEERS)
             sentences.append(f"It does not cover the data of {names}.")
     if earlier_texts := [text for item in current for text in _describe_earlier_sets(item)]:
@@ -90,9 +109,9 @@ def summarise_evaluations(
     if forgetting is not None:
         sentences.append(f"Loss on general text: {forgetting:+.3f} relative to the base model.")
     return EvaluationSummary(
-        held_out_loss=loss,
+        held_out_loss=None if is_outdated else loss,
         initial_held_out_loss=initial_loss,
-        forgetting=forgetting,
+        forgetting=None if is_outdated else forgetting,
         description=" ".join(sentences),
         divergence=divergence_warning(newest, state, state.num_rounds),
     )
@@ -121,12 +140,12 @@ def _describe_earlier_sets(evaluation: PeerEvaluation) -> Iterator[str]:
 
 
 def _median(values: Iterable[float | None]) -> float | None:
-    known_values = [value for value in values if value is not None]
-    return round(median(known_values), 4) if known_values else None
+    value = known_median(values)
+    return None if value is None else round(value, 4)
 
 
-def _describe_coverage(evaluated: Sequence[PeerEvaluation]) -> str:
-    names = format_truncated_list([item.name for item in evaluated], MAX_NAMED_PEERS)
+def _describe_coverage(evaluated: Sequence[PeerEvaluation], peers: Iterable[str]) -> str:
+    names = format_truncated_list(sorted(peers), MAX_NAMED_PEERS)
     row_counts = [item.stats.num_held_out_rows or 0 for item in evaluated]
     data = f"{sum(row_counts)} rows" if all(row_counts) else "the data"
     data_text = f"on {data} of {names}"

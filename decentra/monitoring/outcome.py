@@ -7,14 +7,15 @@ from collections.abc import Sequence
 
 from decentra.errors import NoResult, StoppedEarly
 from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.lineage import get_restored_round
 from decentra.protocol.results import get_losses
 from decentra.protocol.run_state import RunState
-from decentra.runs.learning import has_not_improved
+from decentra.runs.learning import has_not_improved, peers_with_false_initial_loss
 from decentra.runs.losses import (
-    current_evaluations,
     divergence_warning,
+    held_out_results,
     newest_per_peer,
-    no_gain_warning,
+    without_discarded,
 )
 
 
@@ -27,7 +28,14 @@ def describe_failure(
         state: The state of a run that has ended.
         evaluations: All recorded evaluations, oldest first for each peer.
     """
-    number = state.num_rounds if state.result is None else state.result.round
+    number = get_restored_round(state.branch_points, state.num_rounds)
+    if state.result is not None:
+        number = state.result.round
+    if state.branch and state.weights == state.get_round_weights(0):
+        return NoResult(
+            f"the run has ended ({state.stop_reason}) after a rollback to its initial weights, so "
+            "its model is untrained"
+        )
     if number == 0:
         return NoResult(
             f"the run has ended ({state.stop_reason}) before its first round was complete, so its "
@@ -52,16 +60,18 @@ def describe_failure(
 def _has_no_improvement(
     state: RunState, evaluations: Sequence[PeerEvaluation], number: int
 ) -> bool:
-    """Returns whether some peers have evaluated round `number`, and none of them has gained."""
+    """Returns whether some peers have evaluated the model, and none of them has gained."""
     if state.manifest.is_sync:
         curves = map(get_losses, state.scores.values())
         is_stuck = [
             has_not_improved(curve[0], curve[number]) for curve in curves if number in curve
         ]
         return bool(is_stuck) and all(is_stuck)
-    # A late peer's first loss may be that of trained weights. `no_gain_warning` allows for that.
-    return bool(no_gain_warning(evaluations, state, number)) and all(
-        has_not_improved(evaluation.initial_held_out_loss, evaluation.held_out_loss)
-        for evaluation in current_evaluations(newest_per_peer(evaluations), state)
-        if evaluation.held_out_loss is not None
-    )
+    newest = newest_per_peer(without_discarded(evaluations, state))
+    inexact = peers_with_false_initial_loss(evaluations, state.manifest)
+    is_stuck = [
+        has_not_improved(result.initial_held_out_loss, result.held_out_loss)
+        for result in held_out_results(newest, state)
+        if result.initial_held_out_loss is not None and result.peer not in inexact
+    ]
+    return bool(is_stuck) and all(is_stuck)

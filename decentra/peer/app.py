@@ -28,8 +28,8 @@ from decentra.peer.metrics import report_metrics
 from decentra.peer.network.routes import RouteMonitor
 from decentra.peer.run_files import fetch_run_files
 from decentra.peer.tasks import report_failure
+from decentra.peer.weights.evaluation_server import EvaluationServer
 from decentra.peer.weights.residency import Residency
-from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.peer.work import persist_counters
 from decentra.protocol import timing
 from decentra.protocol.addresses import is_hidden
@@ -218,9 +218,12 @@ async def open_peer(
     if not is_host:
         run_optional_task(stack, fetch_run_files(agent, root), events)
     if agent.trainer_sync is not None:
+        evaluations = EvaluationServer(
+            agent.trainer_sync.trainer, agent.replica.weights, agent.session, agent.links, deps
+        )
         send_metrics = agent.trainer_sync.trainer.send_metrics
         run_optional_task(stack, report_metrics(agent, send_metrics), events)
-        run_optional_task(stack, _serve_evaluations(agent.trainer_sync), events)
+        run_optional_task(stack, evaluations.run(), events)
         run_optional_task(stack, agent.heartbeats.send_evaluations(), events)
         if access.manifest.placement.has_fixed_shares:
             run_optional_task(stack, _save_share_size(agent, root), events)
@@ -296,15 +299,6 @@ def _make_hello(
 
 
 # ---------------------------------------------------------------- Background tasks
-
-
-async def _serve_evaluations(trainer_sync: TrainerSync) -> None:
-    """Provides the committed weights whenever the trainer requests them for evaluation."""
-    is_requested = trainer_sync.trainer.evaluation_requested
-    while True:
-        await is_requested.wait()
-        is_requested.clear()
-        await trainer_sync.provide_weights()
 
 
 async def _save_share_size(agent: Agent, root: Path) -> None:

@@ -102,10 +102,9 @@ async def uncancellable(job: Coroutine[Any, Any, None]) -> None:
     """Runs a job to completion. Cancellation is deferred, so the job's errors are not lost."""
     task = asyncio.create_task(job)
     try:
-        await asyncio.shield(task)
-    except asyncio.CancelledError:
+        await asyncio.wait([task])  # `asyncio.shield` would also log an error after a cancellation
+    finally:
         await task
-        raise
 
 
 def report_failure(events: EventSink, description: str, error: BaseException | str) -> None:

@@ -7,10 +7,12 @@ custom metric therefore needs no change to this module.
 
 import operator
 from dataclasses import asdict, astuple, dataclass, field, replace
-from typing import ClassVar
+from typing import Annotated, ClassVar
+
+from pydantic import Field
 
 from decentra.config.prompt_format import PromptFormat
-from decentra.ids import PeerId
+from decentra.ids import Digest, PeerId
 from decentra.protocol.bounds import (
     Count,
     Label,
@@ -27,7 +29,12 @@ from decentra.protocol.loss_trend import LossRise
 # These metrics describe the weights that a trainer evaluated last. All other metrics describe its
 # latest training step. A metric of an earlier set has the set's name as a suffix, after a slash.
 EVALUATED_METRICS = ("held_out_loss", "initial_held_out_loss", "forgetting")
+NO_WEIGHTS = Digest("")
 FIRST_FORMAT_WITH_EARLIER_SETS = 14
+# Releases of format 14 ignore the fields that identify the evaluated weights and rows.
+FIRST_FORMAT_WITH_FINAL_LOSSES = 14
+# Before it, a peer of an asynchronous run may report its first loss as the initial one.
+FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES = 15
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +135,8 @@ class TrainingStats:
         time_spent: A breakdown of the trainer's time.
         left_out: Set once the trainer has skipped a row of the run's dataset.
         earlier_sets: The losses on the validation sets of earlier versions.
+        held_out_id: A digest of the held-out rows, if it is known. Peers with the same rows count
+            once in a run's held-out loss.
     """
 
     num_rows: Count | None = None
@@ -143,6 +152,7 @@ class TrainingStats:
     time_spent: TimeSpent | None = None
     left_out: LeftOutRows | None = None
     earlier_sets: PerEarlierSet[EarlierSet] = ()
+    held_out_id: Annotated[Label, Field(exclude_if=lambda value: not value)] = ""
 
     def without_losses(self) -> TrainingStats:
         """Returns a copy without the metrics that were measured on trained weights."""
@@ -181,6 +191,8 @@ class PeerEvaluation:
         training_loss: The trainer's recent training loss.
         work: The trainer's cumulative counters.
         branch: The number of rollbacks so far. It distinguishes rounds that were trained again.
+        weights: In an asynchronous run, the digest of the evaluated weights. Empty if the host's
+            release did not record it.
     """
 
     TAG: ClassVar[str] = "peer-evaluation"
@@ -196,6 +208,7 @@ class PeerEvaluation:
     training_loss: Loss | None = None
     work: Work = field(default_factory=Work)
     branch: Count = 0
+    weights: Annotated[Digest, Field(exclude_if=lambda value: not value)] = NO_WEIGHTS
 
     @property
     def metrics(self) -> dict[str, float]:

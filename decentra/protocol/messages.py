@@ -19,7 +19,9 @@ Every field has a bounded type (see `bounds`). This module performs no I/O.
 
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import ClassVar
+from typing import Annotated, ClassVar
+
+from pydantic import Field
 
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
@@ -374,6 +376,8 @@ class Heartbeat:
         delivered: The trainers that have uploaded their deltas for the current round of a
             synchronous run. The service ignores this field unless the sender is the host peer.
         trained: The trainers in `delivered` whose deltas are not empty.
+        owes_evaluation: Whether the trainer will evaluate the final weights of an asynchronous run,
+            and has not done so yet.
     """
 
     TAG: ClassVar[str] = "heartbeat"
@@ -387,6 +391,7 @@ class Heartbeat:
     data_size: DataSize | None = None
     delivered: Many[PeerId] = ()
     trained: Many[PeerId] = ()
+    owes_evaluation: Annotated[bool, Field(exclude_if=lambda value: not value)] = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -507,6 +512,8 @@ class ClockView:
             intervene.
         is_notable: Whether `waits_for` should be shown prominently. True if the run is blocked or
             has been waiting for at least a minute.
+        final_weights: The digest of an asynchronous run's final weights, while the run waits for
+            the trainers to evaluate them. No further delta is merged.
     """
 
     progress: Fraction | None = None
@@ -517,6 +524,7 @@ class ClockView:
     waits_for: Text = ""
     is_held_up: bool = False
     is_notable: bool = False
+    final_weights: Annotated[Digest, Field(exclude_if=lambda value: not value)] = NO_DIGEST
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,9 +10,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from decentra.config import Manifest, RunKind
+from decentra.config import Manifest
+from decentra.ids import PeerId
 from decentra.protocol import participation
-from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.evaluation import FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES, PeerEvaluation
 from decentra.protocol.results import MIN_GAIN, SIGNIFICANT_DIFFERENCE
 from decentra.protocol.run_state import RunState
 from decentra.runtime.units import format_truncated_list
@@ -39,13 +40,16 @@ class _Curve:
         name: The peer's name.
         initial: The loss that the later ones are compared with.
         losses: The later losses, oldest first.
-        is_late: Whether `initial` may have been measured on weights that were already trained.
+        is_exact: Whether `initial` is the loss of the run's initial weights. Otherwise it is the
+            peer's first loss.
+        is_late: Whether that first loss may be that of a converged model.
         is_new: Whether the peer has trained too briefly for its data to show in the model.
     """
 
     name: str
     initial: float
     losses: Sequence[float]
+    is_exact: bool = True
     is_late: bool = False
     is_new: bool = False
 
@@ -82,7 +86,7 @@ def describe_stuck_peers(
     is_newest = num_rounds >= state.num_rounds
     is_final = state.is_over and is_newest
     learned = [curve for curve in curves if curve.is_learned]
-    has_initial_losses = manifest.is_sync or _starts_as_base(manifest)
+    has_initial_losses = any(curve.is_exact for curve in curves)
     is_past_warm_up = is_final or (is_newest and (state.progress or 0.0) >= MIN_PROGRESS)
     if not learned and not (is_past_warm_up and has_initial_losses):
         return ""
@@ -92,7 +96,9 @@ def describe_stuck_peers(
         if len(curve.losses) < count or (curve.is_new and not is_final):
             return False
         lowest = min(curve.losses[-count:])
-        if not has_initial_losses and lowest <= median(other.losses[-1] for other in learned):
+        if not curve.is_exact and lowest <= median(
+            [other.losses[-1] for other in learned] or [math.inf]
+        ):
             return False  # its data may have been learned before its first evaluation
         if curve.is_late:
             return lowest > curve.initial + MIN_LATE_RISE * median(other.gain for other in learned)
@@ -112,12 +118,14 @@ def describe_stuck_peers(
 def with_supporting_records(records: Sequence[PeerEvaluation]) -> list[PeerEvaluation]:
     """Returns a peer's newest record, preceded by any that `describe_stuck_peers` needs."""
     newest = records[-1]
-    if not has_not_improved(newest.initial_held_out_loss, newest.held_out_loss):
+    lacks_initial_loss = newest.initial_held_out_loss is None and newest.held_out_loss is not None
+    is_stuck = has_not_improved(newest.initial_held_out_loss, newest.held_out_loss)
+    if not (is_stuck or lacks_initial_loss):
         return [newest]
-    highest = max(records, key=lambda record: record.initial_held_out_loss or -math.inf)
+    first_evaluated = next(record for record in records if record.held_out_loss is not None)
     evaluated = list({record.round: record for record in records}.values())
     required_ids = {
-        *map(id, [records[0], highest, *evaluated[-NUM_CONFIRMING_EVALUATIONS:], newest])
+        *map(id, [records[0], first_evaluated, *evaluated[-NUM_CONFIRMING_EVALUATIONS:], newest])
     }
     return [record for record in records if id(record) in required_ids]
 
@@ -141,33 +149,36 @@ def _sync_curves(state: RunState, num_rounds: int) -> list[_Curve]:
 
 
 def _async_curves(evaluations: Iterable[PeerEvaluation], manifest: Manifest) -> list[_Curve]:
+    evaluations = list(evaluations)
+    inexact = peers_with_false_initial_loss(evaluations, manifest)
     records_by_peer = defaultdict(list)
     for record in evaluations:
         records_by_peer[record.peer].append(record)
     curves = []
-    for records in records_by_peer.values():
-        # A restarted peer may report the loss of trained weights as its initial loss.
-        initials = [evaluation.initial_held_out_loss for evaluation in records]
-        initial = max((loss for loss in initials if loss is not None), default=None)
-        losses = {
-            evaluation.round: evaluation.held_out_loss for evaluation in records if evaluation.round
-        }
-        known_losses = [loss for loss in losses.values() if loss is not None]
-        if known_losses[:1] == [initial]:  # this evaluation defined the initial loss
-            del known_losses[0]
-        if initial is None or not known_losses:
+    for peer, records in records_by_peer.items():
+        by_round = {record.round: record.held_out_loss for record in records if record.round}
+        losses = [loss for loss in by_round.values() if loss is not None]
+        initial = records[-1].initial_held_out_loss
+        is_exact = initial is not None and peer not in inexact
+        if not is_exact and losses:
+            initial = losses.pop(0)
+        if initial is None or not losses:
             continue
         first_round = records[0].training_round
-        is_late = first_round > MAX_FIRST_ROUND and not _starts_as_base(manifest)
-        is_new = max(losses) < first_round + MIN_ROUNDS
-        curves.append(_Curve(records[-1].name, initial, known_losses, is_late, is_new))
+        is_late = first_round > MAX_FIRST_ROUND and not is_exact
+        is_new = max(by_round) < first_round + MIN_ROUNDS
+        curves.append(_Curve(records[-1].name, initial, losses, is_exact, is_late, is_new))
     return curves
 
 
-def _starts_as_base(manifest: Manifest) -> bool:
-    """Returns whether a peer can evaluate the run's initial weights, whenever it joins."""
-    is_recipe = manifest.kind is RunKind.RECIPE
-    return is_recipe and (manifest.model.has_new_adapter or manifest.is_from_scratch)
+def peers_with_false_initial_loss(
+    evaluations: Iterable[PeerEvaluation], manifest: Manifest
+) -> set[PeerId]:
+    """Returns the peers of earlier releases that call a loss of trained weights the initial one."""
+    if manifest.format >= FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES:
+        return set()
+    evaluated = [record for record in evaluations if record.round and record.held_out_loss]
+    return {item.peer for item in evaluated if item.held_out_loss == item.initial_held_out_loss}
 
 
 def _make_hint(state: RunState, *, have_others_improved: bool) -> str:

@@ -7,6 +7,7 @@ belong to rounds discarded by a rollback. This module performs no I/O.
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from statistics import median
 
 from decentra.config import RunKind
 from decentra.protocol import log
@@ -57,16 +58,79 @@ def without_discarded(
 def current_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
     """Returns each peer's current validation loss, given each peer's `newest` record.
 
-    An asynchronous run simply drops stale records. A synchronous run stores validation losses in
+    An asynchronous run drops stale records. Once it has ended, only `final_evaluations` count,
+    if there are any. A synchronous run stores validation losses in
     `state.scores`, and these override the reported values. The losses come from the round selected
     as the final model or, until one is selected, from each peer's latest validation.
     """
     if state.manifest.is_sync:
         scored = [_with_score(item, state) for item in newest]
         return [item for item in scored if item.round]
+    if final := final_evaluations(newest, state):
+        return final
     newest_round = max((item.round for item in newest), default=0)
     oldest = _oldest_current_round(state, state.num_rounds, newest_round)
     return [item for item in newest if item.round >= oldest]
+
+
+def final_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
+    """Returns those records that describe the final weights of an asynchronous run."""
+    weights = state.weights
+    return [item for item in newest if state.is_over and item.weights == weights]
+
+
+def lacks_final_loss(newest: Sequence[PeerEvaluation], state: RunState) -> bool:
+    """Returns whether an asynchronous run has ended with losses of earlier weights only.
+
+    The records of earlier releases do not identify their weights, so this is unknown for them.
+    """
+    are_identified = any(item.weights for item in newest)
+    return state.is_over and are_identified and not final_evaluations(newest, state)
+
+
+def group_by_rows(records: Iterable[PeerEvaluation]) -> list[list[PeerEvaluation]]:
+    """Groups the records of peers that have the same held-out rows."""
+    groups: dict[str, list[PeerEvaluation]] = {}
+    for item in records:
+        groups.setdefault(item.stats.held_out_id or item.peer, []).append(item)
+    return list(groups.values())
+
+
+def merge_group(group: Sequence[PeerEvaluation]) -> PeerEvaluation:
+    """Returns a record with the initial and the newest loss on the rows that some peers share.
+
+    Peers that have evaluated the same weights differ only by rounding, or by misreporting.
+    """
+    newest = max(group, key=lambda item: (item.held_out_loss is not None, item.round))
+    same_weights = [
+        item for item in group if (item.round, item.weights) == (newest.round, newest.weights)
+    ]
+    return replace(
+        newest,
+        held_out_loss=known_median(item.held_out_loss for item in same_weights),
+        initial_held_out_loss=known_median(item.initial_held_out_loss for item in group),
+    )
+
+
+def known_median(values: Iterable[float | None]) -> float | None:
+    """Returns the median of the values that are not None, or None if there are none."""
+    known_values = [value for value in values if value is not None]
+    return median(known_values) if known_values else None
+
+
+def held_out_results(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
+    """Returns one record with the current and the initial loss for each distinct validation set.
+
+    `status`, its exit code and the web page all take their held-out losses from here.
+    """
+    results = []
+    current = {item.peer: item for item in current_evaluations(newest, state)}
+    for group in group_by_rows(newest):
+        # A peer that has left may be the only one that has evaluated the initial weights.
+        members = [current.get(item.peer) or replace(item, held_out_loss=None) for item in group]
+        if (merged := merge_group(members)).held_out_loss is not None:
+            results.append(merged)
+    return results
 
 
 def _with_score(evaluation: PeerEvaluation, state: RunState) -> PeerEvaluation:

@@ -14,8 +14,7 @@ Limitations:
 
 import re
 import warnings
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from numbers import Real
 from pathlib import Path
 from typing import Any, Literal
@@ -29,7 +28,6 @@ from decentra.swarm.order import sampler_owner
 from decentra.swarm.resuming import resume_rows, resume_schedule, steps_per_epoch
 from decentra.swarm.swarm import DEFAULT_STOP_REASON
 from decentra.swarm.trainer_swarm import TrainerSwarm
-lazy from decentra.models.hf.types import Model
 
 # Log entries that are not forwarded, because the run tracks these quantities itself. The learning
 # rate is read from the optimizer after every step.
@@ -60,8 +58,9 @@ class SwarmCallback(TrainerCallback):
     to also resume automatically after `decentra excuse` or `decentra rollback`.
 
     With `do_eval`, the trainer periodically evaluates the global model, and `decentra status`
-    shows the losses. If you set an `eval_strategy`, these extra evaluations happen only in a
-    synchronous run, and only if `metric_for_best_model` is not set.
+    shows the losses. If you set an `eval_strategy`, it adds only the evaluations of the initial
+    weights, the final weights and a synchronous run's candidates for the result. It adds none if
+    `metric_for_best_model` is set too.
 
     Each peer shuffles its data differently, because `Swarm.seed` is added to the sampler's seed. To
     keep the order that the trainer has outside a run, set the training argument `data_seed`.
@@ -81,7 +80,6 @@ class SwarmCallback(TrainerCallback):
         self._stop_reason = ""
         self._evaluation = ExitStack()  # open while the model holds the global weights
         self._evaluated_weights: Literal["first", "newest", "last"] | None = None
-        self._has_tried_base = False
         self._first_step: int | None = None  # the step that the trainer was fast-forwarded to
 
     def train(self, trainer: Trainer, **arguments: Any) -> Any:
@@ -129,6 +127,8 @@ class SwarmCallback(TrainerCallback):
         if self._stop_reason:
             self.swarm.stop(self._stop_reason)
         self._join(self.swarm, has_trained=has_trained)
+        if self._reports_losses(args):
+            self.swarm.evaluations.expect_last()
         loader = kwargs["train_dataloader"]
         restarts_from_zero = not self.swarm.is_sync and args.save_strategy == "no"
         _reseed_data_order(
@@ -171,11 +171,15 @@ class SwarmCallback(TrainerCallback):
                 epoch_steps = steps_per_epoch(args, kwargs["train_dataloader"])
                 state.epoch = state.global_step / epoch_steps
                 swarm.report_epochs(epoch_steps)
+        reports_losses = self._reports_losses(args)
+        if is_last_step and reports_losses and not swarm.is_sync:
+            swarm.finish_steps()
+            is_last_step = False  # the evaluation is now due, unless the peer has left the run
         if swarm.result and args.do_eval and state.global_step == state.max_steps:
             swarm.finish()  # the run's last round completed during this step
             self._evaluated_weights = "last"
-        elif _wants_evaluation(args, swarm, is_last_step=is_last_step):
-            self._prepare_evaluation(swarm, kwargs["model"], args)
+        elif reports_losses and _wants_evaluation(args, swarm, is_last_step=is_last_step):
+            self._prepare_evaluation(swarm, args)
         if self._evaluated_weights is not None:
             control.should_evaluate = True  # after the last step, `on_evaluate` calls `finish`
         elif control.should_training_stop:
@@ -212,7 +216,7 @@ class SwarmCallback(TrainerCallback):
         is_local_evaluation = args.eval_strategy != "no" and self._evaluated_weights is None
         if "eval_loss" in metrics and not is_local_evaluation:
             if self._evaluated_weights not in ("newest", "last"):
-                return  # the loss may be from the base model instead of the global model
+                return  # the loss may be from the initial weights instead of the global model
             del metrics["eval_loss"]  # `on_evaluate` reports it as the held-out loss
         if self.swarm is not None:
             self.swarm.log(metrics)
@@ -247,23 +251,20 @@ class SwarmCallback(TrainerCallback):
                 "automatically, use callback.train(trainer) instead of trainer.train()"
             )
 
-    def _prepare_evaluation(
-        self, swarm: TrainerSwarm, model: Model, args: TrainingArguments
-    ) -> None:
+    def _reports_losses(self, args: TrainingArguments) -> bool:
+        """Returns whether the callback may add evaluations. They would mislead early stopping."""
+        tracks_best_model = args.eval_strategy != "no" and args.metric_for_best_model is not None
+        return args.do_eval and not tracks_best_model
+
+    def _prepare_evaluation(self, swarm: TrainerSwarm, args: TrainingArguments) -> None:
         """Swaps in the weights to evaluate, unless the run is over. `on_evaluate` undoes this."""
-        if not args.do_eval:
-            return
-        lacks_initial_loss = swarm.evaluations.initial_loss is None and not self._has_tried_base
-        # If the script has an `eval_strategy`, the base model's loss would distort its loss curve.
-        can_show_base = hasattr(model, "disable_adapter") and args.eval_strategy == "no"
-        if lacks_initial_loss and can_show_base and not swarm.is_over:
-            # This bypasses the schedule, so the global model is evaluated after the next step.
-            self._has_tried_base = True
-            self._evaluation.enter_context(_without_adapter(model))
-            self._evaluated_weights = "first"
-        elif self._evaluation.enter_context(swarm.evaluations.run_weights()):
+        evaluations = swarm.evaluations
+        if evaluations.is_initial_due and not evaluations.is_required:
+            if self._evaluation.enter_context(evaluations.initial_weights()):
+                self._evaluated_weights = "first"
+        elif self._evaluation.enter_context(evaluations.run_weights()):
             self._evaluated_weights = "newest"
-        else:
+        if self._evaluated_weights is None:
             self._evaluation.close()
 
     def _record_losses(self, swarm: TrainerSwarm, held_out_loss: float | None) -> None:
@@ -274,13 +275,12 @@ class SwarmCallback(TrainerCallback):
 def _wants_evaluation(args: TrainingArguments, swarm: TrainerSwarm, *, is_last_step: bool) -> bool:
     """Returns whether the callback should trigger an evaluation after this step.
 
-    If the script has its own `eval_strategy`, the callback adds only the evaluations that a sync
-    run needs to select its final model.
+    If the script has its own `eval_strategy`, the callback adds only those that the run needs.
     """
-    if args.eval_strategy == "no":
-        return is_last_step or swarm.evaluations.is_due
-    tracks_best_model = args.metric_for_best_model is not None  # as early stopping does
-    return swarm.is_sync and not tracks_best_model and swarm.evaluations.is_due
+    evaluations = swarm.evaluations
+    if evaluations.is_initial_due or evaluations.is_required:
+        return True
+    return args.eval_strategy == "no" and (is_last_step or evaluations.is_due)
 
 
 def _is_metric(name: str, value: object) -> bool:
@@ -301,15 +301,3 @@ def _reseed_data_order(args: TrainingArguments, loader: Any, peer_seed: int) -> 
     elif generator is not None and getattr(sampler, "seed", None) == args.seed:  # GRPOTrainer
         sampler.seed += peer_seed
         generator.manual_seed(sampler.seed)
-
-
-@contextmanager
-def _without_adapter(model: Model) -> Iterator[None]:
-    """Disables the PEFT adapter inside the context, so that the model acts as the base model."""
-    trained = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
-    with model.disable_adapter():  # type: ignore[operator]
-        yield
-    # PEFT has now unfrozen the whole adapter, including the parts that the run keeps frozen.
-    for parameter in model.parameters():
-        if parameter.is_floating_point():
-            parameter.requires_grad_(id(parameter) in trained)

@@ -4,11 +4,15 @@ Between rounds, a peer's local weights differ from the global model. To evaluate
 the trainer swaps its weights in temporarily. It gets them from the sidecar. The held-out loss is
 measured on the peer's validation data. The general-text loss is measured on a few fixed passages,
 and indicates catastrophic forgetting.
+
+In every run, a trainer evaluates the initial weights and the last weights. The rounds between them
+follow from the manifest in a synchronous run, and from `EvaluationSchedule` otherwise.
 """
 
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 
 from decentra.protocol.messages import NO_DIGEST
 from decentra.swarm.metrics import PeerMetrics
@@ -37,7 +41,8 @@ class HeldOutLosses:
         loss: The most recent held-out loss of the global model.
         round: The round of the weights that were most recently evaluated during training.
         weights: The hash of those weights.
-        initial_loss: The held-out loss of the run's initial weights.
+        initial_loss: The held-out loss of the run's initial weights, if this process has had them.
+        has_tried_initial: Whether the initial weights were evaluated, or are unavailable.
         curve: The (round, held-out loss) pair of each evaluation since the last rollback.
         schedule: The schedule of evaluations in an async run.
     """
@@ -51,30 +56,68 @@ class HeldOutLosses:
         self.initial_loss: float | None = None
         self.curve: list[tuple[int, float]] = []
         self.schedule = EvaluationSchedule()
+        self.has_tried_initial = False
         self._session = session
         self._metrics = peer_metrics
         self._wait_for_slice = wait_for_slice
         session.on_weights_discarded = self._forget
 
+    def expect_last(self) -> None:
+        """Declares that the loop will evaluate the last weights when they are due."""
+        session = self._session
+        session.owes_evaluation |= not session.is_over
+
+    @property
+    def is_initial_due(self) -> bool:
+        """Whether to try `initial_weights`. In a sync run's round 0, `is_due` covers them."""
+        session = self._session
+        is_newest = session.is_sync and session.schedule.num_rounds == 0
+        is_settled = self.initial_loss is not None or self.has_tried_initial
+        return not (is_settled or is_newest or session.is_over)
+
+    @property
+    def is_required(self) -> bool:
+        """Whether the run needs the loss of its newest weights, to choose or report its result."""
+        session = self._session
+        if session.ending is not None or session.stop is not None:
+            return False
+        if not session.is_sync:
+            return bool(session.end_reason) and session.owes_evaluation
+        initial_losses = (self.initial_loss, self._metrics.stats.initial_general_loss)
+        is_known = session.schedule.num_rounds == 0 and initial_losses != (None, None)
+        requested = session.schedule.weights_to_validate
+        return not is_known and requested not in (NO_DIGEST, session.evaluated_weights)
+
     @property
     def is_due(self) -> bool:
         """Whether the global model should be evaluated now."""
         session = self._session
-        if session.ending is not None or session.stop is not None:
-            return False
-        if session.is_sync:
-            initial_losses = (self.initial_loss, self._metrics.stats.initial_general_loss)
-            is_known = session.schedule.num_rounds == 0 and initial_losses != (None, None)
-            requested = session.schedule.weights_to_validate
-            return not is_known and requested not in (NO_DIGEST, session.evaluated_weights)
+        if session.is_sync or session.is_over:
+            return self.is_required
         is_due = self.schedule.is_due(time.monotonic(), session.metrics.get("rounds", 0))
         return session.channel.ranks.is_true_on_any(is_due)
 
     def evaluate(self, measure_loss: Callable[[], float]) -> None:
-        """Calls `measure_loss` on the global model if an evaluation is due or training is over."""
-        if self._session.has_last_weights:
+        """Calls `measure_loss` on each version of the global model whose evaluation is due.
+
+        The session calls it again for the last weights, in case the loop has ended by then.
+        """
+        session = self._session
+        if session.has_last_weights:
             self.loss = float(measure_loss())
-        elif self.is_due:
+            return
+        if not session.channel.is_open:
+            return
+        self.expect_last()
+        session.on_last_weights = partial(self._evaluate_if_due, measure_loss)
+        if self.is_initial_due:
+            with self.initial_weights() as has_initial_weights:
+                if has_initial_weights:
+                    self.initial_loss = float(measure_loss())
+        self._evaluate_if_due(measure_loss)
+
+    def _evaluate_if_due(self, measure_loss: Callable[[], float]) -> None:
+        if self.is_due:
             with self.run_weights() as has_run_weights:
                 if has_run_weights:
                     self.record(measure_loss())
@@ -92,7 +135,6 @@ class HeldOutLosses:
             general_loss: The loss on general text, if the base model's loss on it is known.
             earlier_losses: The losses on the validation sets of earlier versions, by name.
         """
-        is_sync = self._session.is_sync
         peer_metrics = self._metrics
         self.round = self._session.evaluated_round
         self.weights = self._session.evaluated_weights
@@ -103,7 +145,7 @@ class HeldOutLosses:
         self.loss = float(held_out_loss)
         peer_metrics.add_held_out_loss(self.loss, self.round)
         self.curve.append((self.round, self.loss))
-        if self.initial_loss is None and not (is_sync and self.round):
+        if self.initial_loss is None and self._session.is_sync and not self.round:
             self.initial_loss = self.loss
 
     def _forget(self) -> None:
@@ -132,15 +174,14 @@ class HeldOutLosses:
 
     @contextmanager
     def initial_weights(self) -> Iterator[bool]:
-        """Swaps in the global weights like `run_weights`, without delaying the next evaluation.
+        """Swaps in the initial weights like `run_weights`, without delaying the next evaluation.
 
         Yields:
-            Whether the model holds the weights of round 0.
+            Whether the weights were swapped. A peer that joins late may be unable to get them.
         """
-        with self._session.run_weights() as has_run_weights:
-            yield has_run_weights and self._session.evaluated_round == 0
-        if self._session.evaluated_round:  # these weights were not evaluated, so they remain due
-            self._session.evaluated_weights = NO_DIGEST
+        self.has_tried_initial = True
+        with self._session.run_weights(is_initial=True) as has_initial_weights:
+            yield has_initial_weights
         self._wait_for_slice()
 
 

@@ -88,6 +88,9 @@ class SidecarSession:
             still evaluate, and the next `wait_for_step` finishes the session.
         ending: The `SidecarEnded` message that ended the session, or None while it is active.
         on_weights_discarded: Called when the losses measured so far become invalid.
+        on_last_weights: Called by `finish` if the sidecar asks for the loss of the last weights.
+        owes_evaluation: Set this if the loop will evaluate the last weights once `end_reason` is
+            set. An async run then waits for that loss.
     """
 
     def __init__(
@@ -111,13 +114,15 @@ class SidecarSession:
         self.end_reason = ""
         self.ending: messages.SidecarEnded | None = None
         self.on_weights_discarded: Callable[[], None] = lambda: None
+        self.on_last_weights: Callable[[], None] | None = None
+        self.owes_evaluation = False
 
         self._model = model
         self._make_report = make_report
         self._state = _SessionState()
         # Messages that the trainer has sent, and must resend to a restarted sidecar.
         self._completion: messages.TrainerFinished | None = None
-        self._wants_evaluation = False
+        self._wanted_evaluation: messages.EvaluationWanted | None = None
 
     @property
     def final_fragments(self) -> tuple[FragmentId, ...]:
@@ -147,9 +152,9 @@ class SidecarSession:
         cause = self.stop or self.ending
         return self.end_reason if cause is None else cause.reason
 
-    def make_error(self) -> DecentraError:
-        """Returns the error to raise if training has ended without a result."""
-        error = DecentraError(self.reason)
+    def make_error(self, consequence: str = "") -> DecentraError:
+        """Returns the error to raise if training has ended without a result or final weights."""
+        error = DecentraError("; ".join(filter(None, [self.reason, consequence])))
         error.exit_code = ExitCode.FAILED if self.ending is None else self.ending.exit_code
         return error
 
@@ -171,7 +176,9 @@ class SidecarSession:
 
     def wait_for_step(self, num_steps: int) -> None:
         """Serves pending requests, and blocks until the sidecar allows step `num_steps + 1`."""
-        if self.end_reason and self.ending is None:
+        # An async `Trainer` evaluates after its step, and then calls `finish` itself.
+        evaluates_next = self.owes_evaluation and not (self.on_last_weights or self.is_sync)
+        if self.end_reason and self.ending is None and not evaluates_next:
             self.finish(wait_for_others=True)
         has_reported = False
         while self.ending is None and not self.end_reason:
@@ -196,25 +203,32 @@ class SidecarSession:
         self.wait_for_step(num_steps)
 
     @contextmanager
-    def run_weights(self) -> Iterator[bool]:
-        """Swaps the run's weights into the model temporarily, and yields whether that succeeded."""
-        self._wants_evaluation = True
-        self.channel.send(messages.EvaluationWanted())
+    def run_weights(self, *, is_initial: bool = False) -> Iterator[bool]:
+        """Swaps the run's weights into the model temporarily, and yields whether that succeeded.
+
+        Args:
+            is_initial: Whether to swap in the initial weights instead of the newest ones.
+        """
+        is_last = bool(self.end_reason) and not is_initial
+        self._wanted_evaluation = messages.EvaluationWanted(is_initial)
+        self.channel.send(self._wanted_evaluation)
         with self.time_breakdown.measure("evaluation_s"):
             self._wait(condition=lambda: self._state.evaluation is not None)
-        self._wants_evaluation = False
+        self._wanted_evaluation = None
         request = self._state.evaluation
         self._state.evaluation = None
         if request is None:
             yield False
             return
-        self.evaluated_round = request.round
-        self.evaluated_weights = request.weights
+        if request.fragments:
+            self.evaluated_round = request.round
+            self.evaluated_weights = request.weights
         try:
             evaluation_timer = self.time_breakdown.measure("evaluation_s")
             with activity.step("evaluating the global model"), evaluation_timer:
                 yield bool(request.fragments)
         finally:
+            self.owes_evaluation &= not is_last
             self._model.end_evaluation(request.fragments, self.channel.ranks)
             self._send_reply(request.number)
 
@@ -229,12 +243,22 @@ class SidecarSession:
                 self._serve(event)
         return True
 
+    def finish_steps(self, wait_for_others: bool) -> None:
+        """Reports that training is complete, and waits for `end_reason` or the session's end."""
+        self.time_breakdown.stop()
+        self._send_completion(messages.TrainerFinished(wait_for_others and self.stop is None))
+        self._wait(condition=lambda: bool(self.end_reason))
+
     def finish(self, wait_for_others: bool) -> None:
         """Notifies the sidecar that training is complete, and serves its requests until it ends."""
-        self.time_breakdown.stop()
-        self._send_report()
-        self._send_completion(messages.TrainerFinished(wait_for_others and self.stop is None))
-        self._wait(condition=lambda: self.ending is not None)
+        evaluate, self.on_last_weights = self.on_last_weights, None  # evaluating may finish too
+        if evaluate is not None and self.owes_evaluation:
+            self.finish_steps(wait_for_others)
+            evaluate()
+        if self.ending is None:
+            self.owes_evaluation = False
+            self.finish_steps(wait_for_others)
+            self._wait(condition=lambda: self.ending is not None)
 
     def load_final_weights(self) -> None:
         """Reloads the run's final weights, in case the loop kept training after they arrived."""
@@ -327,6 +351,7 @@ class SidecarSession:
                 self._restart_sidecar()
             case messages.StopCalled():
                 self.stop = event
+                self.owes_evaluation = False
                 if self._is_finishing:
                     self._send_completion(messages.TrainerFinished(waits_for_others=False))
 
@@ -363,15 +388,15 @@ class SidecarSession:
         self._model.begin(self.channel.ranks)
         if self._completion is not None:
             self.channel.send(self._completion)
-        if self._wants_evaluation:
-            self.channel.send(messages.EvaluationWanted())
+        if self._wanted_evaluation is not None:
+            self.channel.send(self._wanted_evaluation)
 
     def _serve_transfers(self, request: messages.TransferRequest) -> None:
         self._model.exchange(request.transfers, self.channel.ranks)
         self._send_reply(request.number)
 
     def _serve_evaluation(self, request: messages.EvaluationRequest) -> None:
-        if self._wants_evaluation:
+        if self._wanted_evaluation is not None:
             self._model.exchange(dict.fromkeys(request.fragments, "swap"), self.channel.ranks)
             self._state.evaluation = request
         else:  # the trainer no longer wants to evaluate
@@ -381,6 +406,7 @@ class SidecarSession:
 
     def _send_completion(self, completion: messages.TrainerFinished) -> None:
         self._completion = completion
+        self._send_report()
         self.channel.send(completion)
 
     def _send_reply(self, number: int) -> None:

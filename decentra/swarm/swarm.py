@@ -8,7 +8,7 @@ the local weights to the sidecar, and applies the aggregated updates to the mode
 import math
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, SupportsFloat
@@ -46,6 +46,10 @@ lazy from decentra.runs.creating.custom import create_custom_run
 
 INITIAL_LOSS_SCALE = 2.0**16  # the default of `GradScaler`
 DEFAULT_STOP_REASON = "a stop was requested"
+NO_FINAL_MODEL = (
+    "the final global model was not loaded, so the model has this peer's local weights. "
+    "'decentra pull' exports the global model"
+)
 UNCHECKED_OPTIMIZER = (
     "no optimizer was passed to Swarm, so it cannot inspect yours for a copy of the weights. "
     "Such optimizers (Lookahead, schedule-free) overwrite the other peers' updates. To "
@@ -74,7 +78,7 @@ class Swarm:
     7. A sync run needs the number of steps, from `total_steps` or a single `swarm.batches` call.
     8. A sync run resumes at `swarm.next_step`, and `swarm.batches` fast-forwards to that step.
     9. By default, async aggregation weights steps by token count (batch size for float inputs).
-    10. On exit, `Swarm` either loads the final global model or issues a warning with the reason.
+    10. On exit, `Swarm` loads the final global model or raises an error, unless you called `stop`.
 
     Entering the `with` block loads the global model's weights. A background process, the sidecar,
     then exchanges deltas (parameter changes) with the other peers. In an asynchronous (async) run,
@@ -424,7 +428,7 @@ class Swarm:
     def finish(self) -> None:
         """Synchronises a final time and leaves the run. Equivalent to exiting the `with` block.
 
-        Loads the final global model, or issues a warning with the reason if that is not possible.
+        Loads the final global model. After `stop`, the model may keep this peer's local weights.
 
         Raises:
             ConfigError: The loop ended without taking a step, or called `load_state_dict` on
@@ -432,6 +436,8 @@ class Swarm:
                 early, usually because it did not count epochs from 0. After this error, a sync run
                 waits for the peer to rejoin, so you can fix the script and restart it.
             TrainingError: Training produced NaN or infinite values on this peer, but not on others.
+            DecentraError: The final global model is unavailable, for example because the peer was
+                revoked or the host is offline. The model then has this peer's local weights.
         """
         session = self._session
         if not session.channel.is_open:
@@ -449,14 +455,12 @@ class Swarm:
             raise TrainingError(session.ending.reason)
         if self._counter.num_skipped_steps and not self.num_steps:
             warnings.warn("no step was completed: all steps overflowed", stacklevel=2)
-        is_leaving_early = session.stop is not None or not self._plan.waits_for_others
-        if is_leaving_early and self._plan.sync_total_steps is not None:
-            return  # No final weights were requested, and the sidecar has informed the user.
-        if not session.final_fragments and session.ending is not None and session.ending.reason:
-            warnings.warn(
-                f"the final global model was not loaded: {session.ending.reason}",
-                stacklevel=2,
-            )
+        if session.final_fragments or session.ending is None or not session.ending.reason:
+            return
+        if session.stop is None and self._plan.waits_for_others:
+            raise session.make_error(NO_FINAL_MODEL)
+        if self._plan.sync_total_steps is None:  # In a sync run, the sidecar has informed the user.
+            warnings.warn(f"this peer left early: {session.ending.reason}", stacklevel=2)
 
     def leave(self) -> None:
         """Leaves the run immediately, without synchronising. The weights are not modified."""
@@ -582,8 +586,10 @@ class Swarm:
     def evaluate(self, evaluate: Callable[[], float]) -> None:
         """Periodically evaluates the global model, and reports the loss to the run.
 
-        Call it before the loop and after each step. Most calls return without evaluating. After the
-        `with` block, this method evaluates the final global model.
+        Call it before the loop and after each step. Most calls return without evaluating. The first
+        call evaluates the run's initial weights. When the `with` block ends, `Swarm` calls the
+        latest `evaluate` function once more if the run still lacks the loss of its final weights.
+        After the block, this method evaluates the final global model, but reports nothing.
 
         In a sync run, all peers evaluate the same few checkpoints, and their losses determine which
         checkpoint `decentra pull` exports. In an async run, evaluations are spaced to use about 8 %
@@ -659,22 +665,20 @@ class Swarm:
         self._feeder.check_first_step()
 
     def _exchange_last_steps(self) -> None:
+        with self._waiting_for_last_round() as waits_for_others:
+            self._session.finish(waits_for_others)
+
+    @contextmanager
+    def _waiting_for_last_round(self) -> Iterator[bool]:
+        """Leaves the run if the block fails. Yields whether to wait for the other peers."""
         try:
             with activity.step("waiting for the last round"):
-                self._session.finish(
-                    self._plan.waits_for_others and not self._plan.is_total_missing
-                )
+                yield self._plan.waits_for_others and not self._plan.is_total_missing
         except BaseException as error:
             self.leave()
-            # Ctrl-C cancels only the wait for other peers, and the user's script continues.
-            is_wait_cancelled = self._plan.waits_for_others and isinstance(error, KeyboardInterrupt)
-            if not is_wait_cancelled:
-                raise
-            warnings.warn(
-                "the wait for the last round was interrupted, so the model has this peer's local "
-                "weights. Use 'decentra pull' to export the global model",
-                stacklevel=3,
-            )
+            if isinstance(error, KeyboardInterrupt):
+                error.add_note(NO_FINAL_MODEL)
+            raise
 
     def _close(self, timeout_s: float | None) -> None:
         self._hooks.close()
@@ -698,4 +702,5 @@ class Swarm:
             held_out_weights=self._evaluations.weights,
             stats=self._metrics.stats_with(self._session.time_breakdown.total()),
             shards=None if cursor is None else cursor.report(),
+            owes_evaluation=self._session.owes_evaluation,
         )

@@ -96,6 +96,12 @@ class TrainerSwarm(Swarm):
         """Reports the number of epochs that this peer has trained in a sync run."""
         self.peer_metrics.update(epochs=self._plan.num_trained_steps / steps_per_epoch)
 
+    def finish_steps(self) -> None:
+        """Sends an async run the last steps, and waits until the last weights can be evaluated."""
+        self._checks.check_last_writes()
+        with self._waiting_for_last_round() as waits_for_others:
+            self._session.finish_steps(waits_for_others)
+
     def make_error(self) -> DecentraError:
         """Returns the error to raise if training has ended without a `result`."""
         return self._session.make_error()

@@ -4,7 +4,9 @@ Catastrophic forgetting is measured as the increase in loss on three fixed passa
 base model. A peer can also measure it on the validation sets of earlier versions of the model.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -13,13 +15,15 @@ from transformers import TrainingArguments
 from trl import SFTTrainer
 
 from decentra.devices.plan import DevicePlan
-from decentra.models.hf.types import Model
+from decentra.ids import compute_digest
+from decentra.protocol.evaluation import FIRST_FORMAT_WITH_FINAL_LOSSES
 from decentra.runtime import activity
 from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.trainer_swarm import TrainerSwarm
 from decentra.train.run import Run
 
 MAX_PASSAGE_TOKENS = 48
+ROWS_ID_CHARS = 16
 # A story, an explanation and an argument, written for decentra so that no model has seen them.
 GENERAL_PASSAGES = (
     "The last ferry had already left when Marta reached the harbour, so she bought a cup of tea "
@@ -91,43 +95,57 @@ class RecipeSwarmCallback(SwarmCallback):
         self._trainer = trainer
         self._num_held_out_rows = len(held_out or ())
         self._earlier_sets = earlier_sets
-        self._is_on_earlier_set = False
+        self._is_measuring = False
         self._general_loss = GeneralTextLoss(trainer) if manifest.model.is_pretrained else None
         self._starts_as_base = manifest.model.has_new_adapter or manifest.is_from_scratch
         is_sensitive = manifest.is_sensitive_to_bits
         self._num_frozen_bits = plan.workload.bits if plan and is_sensitive else None
-        self._has_tried_base = True  # `_join` evaluates the base model
+        has_id = self._num_held_out_rows and manifest.format >= FIRST_FORMAT_WITH_FINAL_LOSSES
+        self._held_out_id = _identify_rows(held_out, manifest.run_id()) if has_id else ""
 
     def measure_earlier_losses(self) -> dict[str, float]:
         """Returns the loss of the model's current weights on each earlier set."""
-        self._is_on_earlier_set = True
-        try:
-            losses = {}
+        losses = {}
+        with self._measuring():
             for name, rows in self._earlier_sets.items():
                 metrics = self._trainer.evaluate(rows, metric_key_prefix=f"earlier_{name}")
                 losses[name] = float(metrics[f"earlier_{name}_loss"])
-            return losses
+        return losses
+
+    @contextmanager
+    def _measuring(self) -> Iterator[None]:
+        """Keeps the callback's handlers from reacting to the evaluations in the block."""
+        was_measuring, self._is_measuring = self._is_measuring, True
+        try:
+            yield
         finally:
-            self._is_on_earlier_set = False
+            self._is_measuring = was_measuring
+
+    def on_train_end(self, *args: Any, **kwargs: Any) -> None:
+        assert self.swarm is not None
+        if self.swarm.evaluations.is_required:  # the run ended while the trainer waited for rows
+            with self._measuring():
+                self._evaluate_run_weights(self.swarm)
+        super().on_train_end(*args, **kwargs)
 
     def on_evaluate(self, *args: Any, **kwargs: Any) -> None:
-        if not self._is_on_earlier_set:  # the global weights stay swapped in for the next set
+        if not self._is_measuring:  # the global weights stay swapped in for the next set
             super().on_evaluate(*args, **kwargs)
 
     def on_log(self, *args: Any, **kwargs: Any) -> None:
-        if not self._is_on_earlier_set:
+        if not self._is_measuring:
             super().on_log(*args, **kwargs)
 
     def _join(self, swarm: TrainerSwarm, *, has_trained: bool) -> None:
-        """Joins the run, and evaluates the base model if its weights are available.
-
-        In full-parameter training, a peer that joins late never has the base weights.
-        """
+        """Joins the run, and evaluates its initial weights if they are available."""
         swarm.peer_metrics.update(
-            num_held_out_rows=self._num_held_out_rows, num_frozen_bits=self._num_frozen_bits
+            num_held_out_rows=self._num_held_out_rows,
+            num_frozen_bits=self._num_frozen_bits,
         )
+        swarm.peer_metrics.stats = replace(swarm.peer_metrics.stats, held_out_id=self._held_out_id)
         if self._starts_as_base and not has_trained:
             self._evaluate_base(swarm)
+            swarm.evaluations.has_tried_initial = True
             swarm.join()
         else:
             swarm.join()
@@ -139,11 +157,12 @@ class RecipeSwarmCallback(SwarmCallback):
         if swarm.is_sync and swarm.evaluations.is_due:
             self._evaluate_run_weights(swarm)
 
-    def _prepare_evaluation(
-        self, swarm: TrainerSwarm, model: Model, args: TrainingArguments
-    ) -> None:
+    def _reports_losses(self, args: TrainingArguments) -> bool:
+        return not args.do_eval or super()._reports_losses(args)  # there is the general text too
+
+    def _prepare_evaluation(self, swarm: TrainerSwarm, args: TrainingArguments) -> None:
         if args.do_eval:
-            super()._prepare_evaluation(swarm, model, args)
+            super()._prepare_evaluation(swarm, args)
             return
         with swarm.evaluations.run_weights() as has_run_weights:
             if has_run_weights:
@@ -170,3 +189,9 @@ class RecipeSwarmCallback(SwarmCallback):
 
     def _measure_general_loss(self) -> float | None:
         return None if self._general_loss is None else self._general_loss()
+
+
+def _identify_rows(rows: Any, run_id: str) -> str:
+    """Returns a digest of a tokenized dataset, whatever its order. It differs between runs."""
+    digests = sorted(compute_digest(str(tokens).encode()) for tokens in rows["input_ids"])
+    return compute_digest("".join([run_id, *digests]).encode())[:ROWS_ID_CHARS]

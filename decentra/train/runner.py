@@ -28,6 +28,7 @@ from decentra.config.peer import SidecarOptions
 from decentra.errors import ConfigError, DecentraError, is_raised_by_decentra
 from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
 from decentra.models.evaluate import evenly_spaced_indices
+from decentra.protocol.log import combined_digest
 from decentra.runs.loading import map_out_of_memory
 from decentra.runtime import activity, interrupts
 from decentra.runtime.ranks import Ranks, is_failed_collective, lost_rank_error
@@ -203,8 +204,10 @@ def _train(trainer: SwarmTrainer) -> TrainerSwarm:
     train_with_progress(trainer, lambda: _describe_swarm(trainer.swarm))
     swarm = trainer.swarm
     assert swarm is not None
-    # A sync run has already validated its final weights.
-    if trainer.eval_dataset is not None and not swarm.is_sync:
+    # A sync run has already validated its final weights. So has an async one, unless its host is
+    # offline or of an earlier release, or other peers trained on during the evaluation.
+    is_evaluated = swarm.evaluations.weights == combined_digest(swarm.result.get("weights", {}))
+    if trainer.eval_dataset is not None and not (swarm.is_sync or is_evaluated):
         swarm.evaluate(lambda: float(trainer.evaluate()["eval_loss"]))
     return swarm
 

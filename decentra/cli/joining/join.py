@@ -47,6 +47,7 @@ from decentra.cli.output import print_json
 from decentra.runtime import activity, job
 lazy from decentra.cli.models.pull import result_lines
 lazy from decentra.runtime.event_loop import die_with_parent
+lazy from decentra.swarm.trainer_swarm import TrainerSwarm
 
 ExpertsOpt = Annotated[
     str | None, typer.Option(help="experts to train, such as 0,3; default: assigned by the host")
@@ -307,11 +308,8 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
             "To take part, join again without --max-steps"
         )
         return
-    if result.held_out_loss is not None and swarm.evaluations.initial_loss is not None:
-        activity.print_line(
-            f"the shared model's loss on held-out data: {result.held_out_loss:.3f}, initially "
-            f"{swarm.evaluations.initial_loss:.3f}"
-        )
+    if result.held_out_loss is not None:
+        activity.print_line(_describe_held_out_loss(result.held_out_loss, swarm))
     for name, loss in outcome.earlier_losses.items():
         activity.print_line(f"the shared model's loss on the earlier set {name}: {loss:.3f}")
     if outcome.training_rows_loss is not None:
@@ -329,6 +327,14 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
     activity.print_line(
         f"left after {outcome.num_steps} steps in {seconds:.0f} s: {reason}. {model_hint}"
     )
+
+
+def _describe_held_out_loss(loss: float, swarm: TrainerSwarm) -> str:
+    text = f"the shared model's loss on held-out data: {loss:.3f}"
+    if not swarm.has_last_weights:
+        text += f" at round {swarm.evaluations.round}"
+    initial_loss = swarm.evaluations.initial_loss
+    return text if initial_loss is None else f"{text}, initially {initial_loss:.3f}"
 
 
 def _print_summary(summary: Mapping[str, Any], *, is_over: bool) -> None:

@@ -72,6 +72,7 @@ class HeartbeatSender:
             data_size=None if self._sender is None else self._sender.data_size,
             delivered=self._delta_queues.delivered(),
             trained=self._delta_queues.trained(),
+            owes_evaluation=self._sender is not None and self._sender.owes_evaluation,
         )
         self._session.send(heartbeat)
 

@@ -6,7 +6,8 @@ is the peer that aggregates them.
 
 The protocol is stop-and-wait per fragment: a delta is in flight until it has been merged, and only
 then is the next one encoded. When training ends, a bounded number of final deltas flushes the
-remaining progress.
+remaining progress. The trainer then evaluates the last weights, before the run ends or the peer
+leaves.
 
 `DeltaSchedule` decides when to encode, `DeltaEncoder` compresses, and `DeltaPusher` uploads.
 """
@@ -20,7 +21,8 @@ from decentra.peer.sending.delta_schedule import DeltaSchedule, Group
 from decentra.peer.sending.departure import Departure
 from decentra.peer.sending.sender import Sender
 from decentra.peer.tasks import Signal, loop_time, report_failure
-from decentra.protocol import validation
+from decentra.protocol import log, validation
+from decentra.protocol.evaluation import FIRST_FORMAT_WITH_FINAL_LOSSES
 
 
 class DeltaSender(Sender):
@@ -37,6 +39,7 @@ class DeltaSender(Sender):
         self._untrained: dict[FragmentId, tuple[Digest, int]] = {}
         # Fragments with unmerged progress that was abandoned because the run is stopping.
         self._abandoned: set[FragmentId] = set()
+        self._end_reason = ""  # set once the trainer is asked to evaluate the last weights
         self._stepped_at = loop_time()
         self._trainer.set_step_callback(self._on_trainer_steps)
 
@@ -71,6 +74,11 @@ class DeltaSender(Sender):
         return self.schedule.round_steps
 
     @property
+    def owes_evaluation(self) -> bool:
+        is_understood = self._view.state.manifest.format >= FIRST_FORMAT_WITH_FINAL_LOSSES
+        return is_understood and self._trainer.totals.owes_evaluation
+
+    @property
     def has_ended_loop(self) -> bool:
         return self._view.swarm.is_stopping
 
@@ -81,13 +89,30 @@ class DeltaSender(Sender):
     async def wait_for_departure(self) -> str:
         await self._is_done.wait()
         departure = Departure(self.session, self.replica, self._trainer, self, self.deps.events)
-        return await departure.wait()
+        reason = await departure.wait()
+        if self.has_sent_all and self.session.is_open:
+            self._end_reason = self._end_reason or reason
+            self.schedule_trainer()
+            while self._trainer.totals.owes_evaluation:
+                await self.wakeup.next().wait()
+        return reason
 
     def schedule_trainer(self) -> None:
         self.guard.update()
         self.schedule.schedule_trainer(
-            must_wait=self.replica.is_rolling_back or self.guard.is_paused
+            must_wait=self.replica.is_rolling_back or self.guard.is_paused,
+            end_reason=self._end_reason if self._trainer.totals.owes_evaluation else "",
         )
+
+    async def _release_for_evaluation(self) -> None:
+        """Ends the trainer's loop on the final weights, once the run waits for their losses."""
+        swarm = self._view.swarm
+        if self._end_reason or not (swarm.clock.final_weights and self.owes_evaluation):
+            return
+        if log.combined_digest(self.replica.weights.digests()) == swarm.clock.final_weights:
+            await self.trainer_sync.discard_progress(list(self.trainer_sync.trackers))
+            await self._trainer.wait_until_applied()
+            self._end_reason = swarm.reason
 
     def _is_merged(self, fragment: FragmentId) -> bool:
         tracker = self.trainer_sync.trackers[fragment]
@@ -102,6 +127,7 @@ class DeltaSender(Sender):
             self._final_steps = max(1, trainer.totals.num_steps)
             self._is_done.set()
             self._abandon_unmerged()
+            await self._release_for_evaluation()
         self.schedule_trainer()
         group = self.schedule.next_group(now, self._queued_fragments())
         if group is not None:

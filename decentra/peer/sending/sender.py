@@ -92,6 +92,11 @@ class Sender(ABC):
         return False
 
     @property
+    def owes_evaluation(self) -> bool:
+        """Whether an asynchronous run should wait for this trainer's loss of the final weights."""
+        return False
+
+    @property
     def has_ended_loop(self) -> bool:
         """Whether the training loop has exited for good because the run is stopping."""
         return False

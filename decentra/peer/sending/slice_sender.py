@@ -69,7 +69,8 @@ class SliceSender(Sender):
 
     @property
     def has_sent_all(self) -> bool:
-        return bool(self._end_reason) and self._trainer.is_finished and self._has_last_weights
+        is_finished = self._trainer.is_finished and not self._trainer.totals.owes_evaluation
+        return bool(self._end_reason) and is_finished and self._has_last_weights
 
     @property
     def activity(self) -> str:

@@ -10,21 +10,16 @@ local steps that have been merged into the global model.
 """
 
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from copy import copy
 
-from torch import Tensor
-
 from decentra.config import Manifest
-from decentra.errors import DecentraError
-from decentra.ids import Digest, FragmentId, is_trained
+from decentra.ids import FragmentId, is_trained
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import MAX_IN_FLIGHT_ELEMENTS, TrainerProxy
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.peer.weights.apply import LiveFragment, put_weights
 from decentra.peer.weights.weight_table import WeightTable
-from decentra.protocol import log
 from decentra.storage.fragment_store import FragmentStore
 
 
@@ -141,11 +136,6 @@ class TrainerSync:
         self.num_rewinds += 1
         self.trainer.forget_losses()
 
-    async def provide_weights(self) -> None:
-        """Provides the committed weights to the trainer for evaluation."""
-        with suppress(DecentraError):  # the trainer has exited
-            await self.trainer.serve_evaluation(self._fill)
-
     async def batches(self, fragments: Iterable[FragmentId]) -> AsyncIterator[list[FragmentId]]:
         """Yields the fragments in small batches, with backpressure from the trainer.
 
@@ -165,13 +155,6 @@ class TrainerSync:
             await self.trainer.wait_for_capacity()
             yield batch
 
-    async def _fill(self, fragments: Collection[FragmentId]) -> tuple[int, Digest]:
-        """Copies committed weights for an evaluation, and returns their round and digest."""
-        async with self._weights.lock:
-            values = {fragment: self._weights[fragment].values_N for fragment in fragments}
-            await self._deps.compute(_fill_weights, self.trainer.memory, values)
-            return self._weights.num_rounds(), log.combined_digest(self._weights.digests())
-
     def _new_tracker(self, fragment: FragmentId) -> DeltaTracker:
         progress = self.trainer.get_progress(fragment)
         return DeltaTracker(
@@ -187,8 +170,3 @@ def _load_weights(
 ) -> None:
     for store, packed_bits in zip(stores, bits, strict=True):
         put_weights(memory, store, packed_bits)
-
-
-def _fill_weights(memory: SharedMemory, values: Mapping[FragmentId, Tensor]) -> None:
-    for fragment, values_N in values.items():
-        memory.fill(fragment, values_N)

@@ -372,7 +372,7 @@ class Coordinator:
         ):
             return []
         self._reports.clear()
-        if not reports or state.is_over or not state.may_merge:
+        if not reports or state.is_over or self.ending.are_weights_final or not state.may_merge:
             return []
 
         trainers = self.membership.present_trainers()

@@ -3,13 +3,14 @@
 Shutdown has two phases, and each begins with an entry in the run log:
 
 1. After `log.Stopping`, trainers stop training. In an asynchronous run they send their final
-   deltas, and in a synchronous run their final validation losses.
+   deltas. In both modes, they then report the validation loss of the final weights.
 2. After `log.Ended`, peers leave. They can rejoin only if the organiser continues the run.
 
 The first phase has no fixed timeout. A synchronous run waits for all connected trainers. An
 asynchronous run waits for the faster half of its trainers, and then gives the others a grace
-period. The organiser can skip this wait by running `decentra stop` again. Finally, the run waits
-until the host has the final weights. A `stop` command during that wait ends the run immediately.
+period, once for the deltas and once for the losses. The organiser can skip these waits by running
+`decentra stop` again. The run also waits until the host has the final weights. A `stop` command
+during that wait ends the run immediately.
 
 This module performs no I/O.
 """
@@ -17,12 +18,11 @@ This module performs no I/O.
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
-from typing import ClassVar
 
 from decentra.ids import PeerId, get_fragment_module, is_trained
 from decentra.protocol import log, participation, results, timing, validation
 from decentra.protocol.coordination.membership import Membership, PeerRecord
-from decentra.protocol.messages import ClockView
+from decentra.protocol.messages import NO_DIGEST, ClockView
 from decentra.protocol.names import MAX_LISTED_PEERS
 
 BUDGET_USED = "the run has reached the end of its budget"
@@ -47,12 +47,14 @@ class _FinalWait:
         num_trainers: The maximum number of trainers that have been present since then.
         half_finished_at: The time when half of these trainers had finished sending.
         is_interrupted: Whether the organiser has ended the wait.
+        is_for_losses: Whether the weights are final, and the trainers are evaluating them.
     """
 
     started_at: float
     num_trainers: int = 0
     half_finished_at: float = math.inf
     is_interrupted: bool = False
+    is_for_losses: bool = False
 
 
 @dataclass
@@ -62,8 +64,6 @@ class Ending(ABC):
     Attributes:
         membership: The run's peers and their liveness.
     """
-
-    LAST_MESSAGES: ClassVar[str]  # what the trainers still send, for display
 
     membership: Membership
     _wait: _FinalWait | None = None
@@ -89,7 +89,12 @@ class Ending(ABC):
         if not state.is_stopping or state.is_over:
             self._wait = None
         elif self._wait is None:
-            self._wait = _FinalWait(now)
+            self._wait = _FinalWait(now, is_for_losses=state.manifest.is_sync)
+
+    @property
+    def are_weights_final(self) -> bool:
+        """Whether the run is about to end, and merges no further deltas."""
+        return self._wait is not None and self._wait.is_for_losses
 
     def stop_waiting(self) -> None:
         """Lets a stopping run end without waiting for the trainers' remaining messages."""
@@ -111,6 +116,9 @@ class Ending(ABC):
             wait.half_finished_at = min(wait.half_finished_at, now)
         if awaited or self._must_wait_for_host():
             return None
+        if not (wait.is_for_losses or wait.is_interrupted):
+            self._wait = _FinalWait(now, is_for_losses=True)
+            return self.due_end(now)
         return log.Ended(state.stop_reason, results.select_result(state))
 
     def awaited(self, now: float) -> list[PeerRecord]:
@@ -130,13 +138,20 @@ class Ending(ABC):
         )
         if len(names) > MAX_LISTED_PEERS:
             names = [f"more than {MAX_LISTED_PEERS} peers"]
-        subject = f"the last {self.LAST_MESSAGES} of {', '.join(names)}"
+        state = self.membership.state
+        last_messages = "evaluations" if self.are_weights_final else "deltas"
+        subject = f"the last {last_messages} of {', '.join(names)}"
         if not awaited:
             subject = "the host to receive the final weights"
         return replace(
             progress,
             waits_for=f"the run is ending; waiting for {subject}",
             is_notable=now >= self._wait.started_at + NOTABLE_WAIT_S,
+            final_weights=(
+                state.weights
+                if self.are_weights_final and not state.manifest.is_sync
+                else NO_DIGEST
+            ),
         )
 
     @abstractmethod
@@ -157,8 +172,6 @@ class Ending(ABC):
 
 class SyncEnding(Ending):
     """Waits for the final validation losses of all connected trainers."""
-
-    LAST_MESSAGES = "evaluations"
 
     def _is_trained(self) -> bool:
         # The run keeps going until the host has the final weights. If the host cannot get them, the
@@ -189,9 +202,7 @@ class SyncEnding(Ending):
 
 
 class AsyncEnding(Ending):
-    """Waits for the final deltas of the faster half of the trainers, and then a grace period."""
-
-    LAST_MESSAGES = "deltas"
+    """Waits for the final deltas, and then for the losses of the weights that they produce."""
 
     def _is_trained(self) -> bool:
         return self.membership.state.progress == 1
@@ -202,6 +213,9 @@ class AsyncEnding(Ending):
         patience_s = max(GRACE_S, 2 * state.manifest.rounds.straggler_timeout_s, first_half_s)
         if now >= wait.half_finished_at + patience_s:
             return []
+        if wait.is_for_losses:
+            trainers = self.membership.present_trainers()
+            return [each for each in trainers if each.owes_evaluation and each.has_weights]
         trainers = self.membership.active_trainers()
         return [trainer for trainer in trainers if self._has_deltas_left(trainer.peer)]
 

@@ -41,6 +41,7 @@ class PeerRecord(PeerView):
         trained: The subset of `delivered` with non-empty deltas.
         may_enrol: Whether a heartbeat can still enrol the peer in a synchronous run. Set on each
             connection, and cleared once the peer has declared its data size.
+        owes_evaluation: Whether an asynchronous run's trainer will evaluate the final weights.
     """
 
     has_stream: bool = False
@@ -55,6 +56,7 @@ class PeerRecord(PeerView):
     delivered: tuple[PeerId, ...] = ()
     trained: tuple[PeerId, ...] = ()
     may_enrol: bool = False
+    owes_evaluation: bool = False
 
     @property
     def has_weights(self) -> bool:
@@ -209,6 +211,7 @@ class Membership:
             progress_bytes=heartbeat.progress_bytes,
             delivered=heartbeat.delivered if peer == self.state.host else (),
             trained=heartbeat.trained,
+            owes_evaluation=heartbeat.owes_evaluation,
             may_enrol=before.may_enrol and not (heartbeat.data_size and self.state.open_round),
         )
         self._put(after, should_announce=_affects_plan(before, after))

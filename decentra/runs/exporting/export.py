@@ -32,6 +32,8 @@ from decentra.models.hf.meta_model import load_model_config
 from decentra.models.hf.row_arguments import write_row_arguments
 from decentra.models.hf.tokenizer import check_chat_template_files
 from decentra.protocol.auth.invite import Invite
+from decentra.protocol.log import combined_digest
+from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import report_coverage, without_experts
 from decentra.runs.exporting.ancestry import make_run_version, write_run_ancestry
@@ -188,7 +190,9 @@ async def _export(
             coverage["unfinished"] = ""
         training = sync_record(result, coverage["unfinished"])
     else:
-        training = async_record(status.state, evaluations or (), details["num_rounds"])
+        is_modified = num_averaged > 1 or bool(reset)
+        digest = NO_DIGEST if is_modified else combined_digest(details["weights"])
+        training = async_record(status.state, evaluations or (), details["num_rounds"], digest)
     training = with_credit(training, status.state)
     training = replace(training, warning=f"{training.warning} {loss_warning}".strip())
     training = replace(training, stages=stages_until(status.state, details["num_rounds"]))

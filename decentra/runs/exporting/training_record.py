@@ -11,14 +11,20 @@ from dataclasses import replace
 from itertools import pairwise
 
 from decentra.config import RunKind
+from decentra.ids import Digest
 from decentra.models.hf.card import TrainingRecord
-from decentra.protocol.evaluation import FIRST_FORMAT_WITH_EARLIER_SETS, PeerEvaluation
+from decentra.protocol.evaluation import (
+    FIRST_FORMAT_WITH_EARLIER_SETS,
+    FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES,
+    PeerEvaluation,
+)
 from decentra.protocol.messages import Role
 from decentra.protocol.names import pseudonym
 from decentra.protocol.results import losses_differ, set_label
 from decentra.protocol.run_state import RunState
 from decentra.protocol.stages import compute_usage
 from decentra.runs.coverage import MIN_COVERAGE
+from decentra.runs.losses import group_by_rows, merge_group
 from decentra.runs.result import (
     EARLIER_LEGEND,
     PREVIOUS_LEGEND,
@@ -32,6 +38,11 @@ from decentra.runtime.units import format_number
 ASYNC_TITLES = ("peer", "held-out loss before", "after", "measured at round")
 FIRST_FORMAT_WITH_PSEUDONYMS = 14
 LOSSES = "Each peer measured the losses on its own held-out data."
+SHARED_ROWS = "Peers with the same held-out rows show the same losses."
+SOME_EARLIER_WEIGHTS = "Some losses are those of earlier weights, as their round shows."
+ONLY_EARLIER_WEIGHTS = (
+    "No peer has evaluated exactly these weights; the losses are of earlier ones."
+)
 
 
 def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
@@ -54,22 +65,35 @@ def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
 
 
 def async_record(
-    state: RunState, evaluations: Sequence[PeerEvaluation], num_rounds: int
+    state: RunState, evaluations: Sequence[PeerEvaluation], num_rounds: int, weights: Digest
 ) -> TrainingRecord:
     """Returns the training record of an asynchronous run.
 
     The record has each peer's newest evaluation of the exported weights or their ancestors. If a
-    peer has changed its data, the record also has its last evaluation before each change.
+    peer has changed its data, the record also has its last evaluation before each change. Peers
+    with the same held-out rows show the same losses.
 
     Args:
         state: The run's state.
         evaluations: The recorded losses, oldest first for each peer.
         num_rounds: The round of the exported weights.
+        weights: Their digest, or an empty string if they were averaged or otherwise modified.
     """
     rows: list[tuple[str, ...]] = []
     legends = {LOSSES: None}
-    for *previous, newest in _last_records(state, evaluations, num_rounds):
-        rows += _loss_rows(newest)
+    last_records = list(_last_records(state, evaluations, num_rounds))
+    newest_records = [records[-1] for records in last_records]
+    merged = {
+        item.peer: merge_group(group) for group in group_by_rows(newest_records) for item in group
+    }
+    are_identified = any(item.weights for item in newest_records)
+    if any(item.weights != weights for item in merged.values()) and are_identified:
+        is_evaluated = any(item.weights == weights for item in merged.values())
+        legends[SOME_EARLIER_WEIGHTS if is_evaluated else ONLY_EARLIER_WEIGHTS] = None
+    for *previous, newest in last_records:
+        rows += _loss_rows(newest, held_out=merged[newest.peer])
+        if merged[newest.peer].peer != newest.peer:
+            legends[SHARED_ROWS] = None
         if newest.stats.earlier_sets:
             legends[EARLIER_LEGEND] = None
         for record in previous:
@@ -120,27 +144,32 @@ def _last_records(
         yield [*previous.values(), records[-1]]
 
 
-def _loss_rows(record: PeerEvaluation, suffix: str = "") -> Iterator[tuple[str, ...]]:
-    losses = {record.name: (record.initial_held_out_loss, record.held_out_loss)}
-    for earlier_set in record.stats.earlier_sets:
-        losses[set_label(record.name, earlier_set.name)] = (
-            earlier_set.initial_loss,
-            earlier_set.loss,
-        )
-    for label, (before, after) in losses.items():
+def _loss_rows(
+    record: PeerEvaluation, suffix: str = "", held_out: PeerEvaluation | None = None
+) -> Iterator[tuple[str, ...]]:
+    """Yields a record's rows. `held_out` replaces it for the row of the peer's held-out data."""
+    main = held_out or record
+    losses = {record.name: (main.initial_held_out_loss, main.held_out_loss, main.round)}
+    for each in record.stats.earlier_sets:
+        losses[set_label(record.name, each.name)] = (each.initial_loss, each.loss, record.round)
+    for label, (before, after, number) in losses.items():
         if after is not None:
             values = (format_number(before, ".3f"), format_number(after, ".3f"))
-            yield label + suffix, *values, str(record.round)
+            yield label + suffix, *values, str(number)
 
 
 def _has_changed_data(state: RunState, first: PeerEvaluation, second: PeerEvaluation) -> bool:
     """Returns whether a peer's consecutive records are from different data."""
     sizes = {(record.stats.num_rows, record.stats.num_held_out_rows) for record in (first, second)}
-    # Without a new adapter, any restart changes the loss that a peer reports as its initial loss.
-    spans_resume = any(first.round <= end <= second.round for end in state.milestones)
-    is_comparable = state.manifest.model.has_new_adapter or spans_resume
+    # In earlier releases, a restart changed the initial loss unless the run had a new adapter.
+    is_comparable = (
+        state.manifest.format >= FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES
+        or state.manifest.model.has_new_adapter
+        or any(first.round <= end <= second.round for end in state.milestones)
+    )
     initial_losses = (first.initial_held_out_loss, second.initial_held_out_loss)
-    return len(sizes) > 1 or (is_comparable and losses_differ(*initial_losses))
+    has_other_loss = initial_losses[0] is not None and losses_differ(*initial_losses)
+    return len(sizes) > 1 or (is_comparable and has_other_loss)
 
 
 def with_credit(record: TrainingRecord, state: RunState) -> TrainingRecord:
