@@ -349,7 +349,9 @@ class AveragingClient:
         if not views or not signed_log.tail or not isinstance(messages[-1], Diagnostics):
             detail = "the status reply is missing the log, the peer list or the diagnostics"
             raise RejectedPayload("malformed", detail, peer="the averaging service")
-        return RunStatus(signed_log.state, merge_views(views), messages[-1])
+        return RunStatus(
+            signed_log.state, merge_views(views), messages[-1], entries=tuple(signed_log.tail)
+        )
 
     async def evaluations(self) -> list[PeerEvaluation]:
         """Returns the losses that the trainers have reported, oldest first for each trainer."""

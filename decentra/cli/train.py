@@ -15,7 +15,12 @@ from decentra.cli.app import (
     parse_columns,
     parse_sft_arguments,
 )
-from decentra.cli.joining.join import BitsOpt
+from decentra.cli.joining.join import (
+    AcceptForgettingOpt,
+    BitsOpt,
+    EarlierDataOpt,
+    EarlierEvalDataOpt,
+)
 from decentra.cli.joining.launcher import restart_on_one_device, restart_with_fallback
 from decentra.cli.models.library import EMBEDDINGS_WARNING, EncoderOpt
 from decentra.cli.organising.init import (
@@ -57,6 +62,9 @@ def train(
             "from --data"
         ),
     ] = None,
+    earlier_data: EarlierDataOpt = None,
+    earlier_eval_data: EarlierEvalDataOpt = None,
+    accept_forgetting: AcceptForgettingOpt = False,
     embed: Annotated[
         bool,
         typer.Option(
@@ -109,6 +117,9 @@ def train(
         "name": name,
         "data": data,
         "eval_data": eval_data or (),
+        "earlier_data": earlier_data or (),
+        "earlier_eval_data": earlier_eval_data or (),
+        "accept_forgetting": accept_forgetting,
         "columns": parse_columns(columns),
         "sft": parse_sft_arguments(sft),
         "device": device,

@@ -53,6 +53,9 @@ _Library = Annotated[str, Field(pattern=r"^[a-z_-]{1,40}$")]
 _Version = Annotated[str, Field(pattern=r"^[0-9][0-9A-Za-z.+]{0,63}$")]
 
 MAX_LICENCE_CHARS = 100
+# Earlier releases recorded this licence if nobody had chosen one.
+_EARLIER_DEFAULT_LICENCE = "Apache-2.0"
+FIRST_FORMAT_WITH_CHOSEN_LICENCE = 15
 # The built-in outer optimizers of async runs. The state of the stateful ones is stored in int8.
 STATELESS_OPTIMIZERS = ("mean", "whitened_mean")
 MOMENTUM_OPTIMIZERS = ("nesterov", "adaptive_nesterov")
@@ -91,7 +94,9 @@ class Manifest(FrozenConfig):
         "", max_length=1000, description="description of the run, displayed by 'decentra show'"
     )
     licence: str = Field(
-        "Apache-2.0", max_length=MAX_LICENCE_CHARS, description="licence of the trained model"
+        _EARLIER_DEFAULT_LICENCE,
+        max_length=MAX_LICENCE_CHARS,
+        description="licence of the trained model; default: that of the base model, or unknown",
     )
     organiser: str = Field("", max_length=200, description="contact details of the organiser")
     seed: int = Field(
@@ -240,6 +245,14 @@ class Manifest(FrozenConfig):
     def run_id(self) -> RunId:
         """Returns the digest of `to_bytes`."""
         return RunId(compute_digest(self.to_bytes()))
+
+    @property
+    def chosen_licence(self) -> str | None:
+        """The run's licence, or None if it may only be the default of an earlier release."""
+        is_default = self.licence == _EARLIER_DEFAULT_LICENCE
+        return (
+            None if is_default and self.format < FIRST_FORMAT_WITH_CHOSEN_LICENCE else self.licence
+        )
 
     # ------------------------------------------------------------ Files
 

@@ -150,6 +150,11 @@ class PeerConfig(_LinkConfig):
         description="separate validation data of earlier versions, as NAME=PATH; its rows are "
         "validated as the set NAME",
     )
+    accept_forgetting: bool = Field(
+        False,
+        description="train without the rows that this peer contributed to earlier versions, "
+        "although the model then forgets much of them",
+    )
     columns: ColumnMap | None = Field(
         None,
         description="roles of the data columns, such as 'prompt=Question,answer=Answer'",

@@ -21,6 +21,7 @@ from decentra.models.ancestry.withdrawal import Withdrawal
 from decentra.protocol import names
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.runtime.system import shell_command
+from decentra.runtime.units import format_truncated_list
 
 MAX_INVITED_PEERS = 64
 
@@ -97,7 +98,11 @@ def _start_options(folder: Path, withdrawal: Withdrawal, sources: list[str]) -> 
 
 
 def _add_run(plan: Retraining, run: str, options: list[str], withdrawal: Withdrawal) -> None:
-    peers = withdrawal.remaining_peers
+    revoked = withdrawal.revoked_peers
+    peers = [name for name in withdrawal.remaining_peers if name not in revoked]
+    if revoked:
+        listed = format_truncated_list(revoked, names.MAX_LISTED_PEERS)
+        plan.notes.append(f"The new run goes without {listed}, whom an organiser has revoked.")
     is_known = all(
         lost_version.is_complete and not lost_version.is_unattributed
         for lost_version in withdrawal.lost

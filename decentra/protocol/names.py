@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
+from itertools import chain, filterfalse
 
 from decentra.errors import ConfigError
 from decentra.ids import MAX_NAME_BYTES, MAX_NAME_CHARS, PeerId, compute_digest, is_peer_id, short
@@ -21,8 +22,15 @@ MAX_SUFFIX_NUMBER = 9  # after "anna-9" the end of the peer's id is appended
 
 _NOT_IN_FILE_NAMES = frozenset('/\\<>:"|?*')
 _INVITE_ID = re.compile(r"[0-9a-f]{16}")
-# Hangul fillers, which Unicode classifies as letters although they are invisible.
-_BLANK_LETTERS = dict.fromkeys((0x115F, 0x1160, 0x3164, 0xFFA0))
+# Letters and combining marks that show nothing: Hangul fillers, joiners and variation selectors.
+_INVISIBLE = dict.fromkeys(
+    chain(
+        (0x115F, 0x1160, 0x3164, 0xFFA0, 0x034F, 0x17B4, 0x17B5, 0x180B, 0x180C, 0x180D, 0x180F),
+        range(0xFE00, 0xFE10),
+        range(0xE0100, 0xE01F0),
+    )
+)
+_ACCENTED_SCRIPTS = ("LATIN", "GREEK", "CYRILLIC", "ARMENIAN")
 # For each ASCII letter, digits and Latin, Greek, Cyrillic or Armenian letters that look like it.
 _LOOK_ALIKES = {
     "a": "\u0251\u0391\u03b1\u0410\u0430",
@@ -56,13 +64,42 @@ _TO_ASCII = {ord(char): letter for letter, chars in _LOOK_ALIKES.items() for cha
 def skeleton(name: str) -> str:
     """Normalises a name by removing case, accents and punctuation, and mapping look-alike letters.
 
-    Two names with the same skeleton are treated as equal, similar to Unicode TS 39.
+    A run treats two names with the same skeleton as equal, similar to Unicode TS 39. In scripts
+    such as Devanagari and Thai, combining marks are vowels or tones, and are kept.
     """
-    letters = unicodedata.normalize("NFKD", name).translate(_BLANK_LETTERS)
-    letters = "".join(char for char in letters if not unicodedata.category(char).startswith("M"))
-    letters = letters.translate(_TO_ASCII).casefold().translate(_TO_ASCII)
-    words = re.findall(r"[^\W_]+", letters)
-    return "-".join(words).replace("rn", "m")
+    letters: list[str] = []
+    for char in unicodedata.normalize("NFKD", name).translate(_INVISIBLE):
+        if not _is_mark(char) or (letters and _needs_marks(letters[-1])):
+            letters.append(char)
+    return _join_words(
+        "".join(letters).translate(_TO_ASCII).casefold().translate(_TO_ASCII)
+    ).replace("rn", "m")
+
+
+def unmarked_skeleton(name: str) -> str:
+    """Returns the `skeleton` without any combining marks, as earlier releases stored it."""
+    return "-".join(re.findall(r"[^\W_]+", "".join(filterfalse(_is_mark, skeleton(name)))))
+
+
+def canonical(name: str) -> str:
+    """Normalises only a name's case, encoding and punctuation. Equal results name one person."""
+    return _join_words(unicodedata.normalize("NFKC", name).translate(_INVISIBLE).casefold())
+
+
+def _is_mark(char: str) -> bool:
+    return unicodedata.category(char).startswith("M")
+
+
+def _needs_marks(char: str) -> bool:
+    """Returns whether a combining mark after this character makes it another letter."""
+    script = unicodedata.name(char, "").partition(" ")[0]
+    return _is_mark(char) or (char.isalpha() and script not in _ACCENTED_SCRIPTS)
+
+
+def _join_words(text: str) -> str:
+    return "-".join(
+        "".join(char if char.isalnum() or _is_mark(char) else " " for char in text).split()
+    )
 
 
 def clean(name: str, suffix: str = "") -> str:

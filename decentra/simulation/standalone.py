@@ -40,6 +40,7 @@ from decentra.runs.cache import run_state_dir
 from decentra.runs.creating import defaults
 from decentra.runs.creating.initial_adapter import open_adapter
 from decentra.runs.creating.recipe import Lora, Sharing, create_run
+from decentra.runs.earlier_rows import check_earlier_rows
 from decentra.runs.exporting.ancestry import write_run_ancestry
 from decentra.runs.exporting.trained_model import TrainedModel, write_result
 from decentra.runs.exporting.weight_average import to_state_dict
@@ -107,6 +108,7 @@ def train_standalone(
         source = _create_run_once(workspace, name, recipe)
         with open_run(source.root) as run, wrap_libraries():
             manifest = run.manifest
+            check_earlier_rows(manifest, run.folder, peer)
             sft = peer.sft | {"seed": manifest.seed % NUM_TRAINER_SEEDS}
             if needs_output_dir(sft):  # Logs name this machine, so they stay out of the model.
                 sft.setdefault("output_dir", f"{target.resolve()}-logs")
@@ -114,6 +116,7 @@ def train_standalone(
             trainer = make_trainer(run, peer.model_copy(update=resolved), swarm_options=None)
             repeats = trainer.report_repeats("the dataset", len(trainer.train_dataset))
             datasets = {"train": trainer.train_dataset, "held_out": trainer.eval_dataset}
+            datasets |= {f"earlier/{key}": rows for key, rows in trainer.earlier_sets.items()}
             splits = {key: [hash_rows(rows)] for key, rows in datasets.items() if rows}
             folder = source.root.with_name(hash_inputs(str(peer.sft), [splits]))
             if not _has_checkpoint(folder) and _has_checkpoint(workspace):
@@ -314,11 +317,17 @@ class _Epochs(TrainerCallback):
         trainer = self._trainer
         loss = None
         if trainer.eval_dataset is not None:
-            with store_eval_rows(trainer.eval_dataset, RowReport()) as held_out:
-                loss = score_rows(trainer.model.eval(), held_out, "validating").loss.value
+            loss = self._measure_loss(trainer.eval_dataset)
             activity.print_line(f"epoch {epoch}: held-out loss {loss:.3f}")
-        score = log.Score(self._name, epoch, loss, GeneralTextLoss(trainer)())
+        earlier = tuple(
+            (key, self._measure_loss(rows)) for key, rows in trainer.earlier_sets.items()
+        )
+        score = log.Score(self._name, epoch, loss, GeneralTextLoss(trainer)(), earlier)
         self._checkpoints.scores.append(score)
+
+    def _measure_loss(self, rows: Any) -> float:
+        with store_eval_rows(rows, RowReport()) as stored:
+            return score_rows(self._trainer.model.eval(), stored, "validating").loss.value
 
     def _describe_time_left(self) -> list[str]:
         num_steps = self._trainer.state.global_step

@@ -109,6 +109,13 @@ OutboundOnlyOpt = Annotated[
     bool,
     typer.Option("--outbound-only", help="open no port; this peer then does not forward updates"),
 ]
+AcceptForgettingOpt = Annotated[
+    bool,
+    typer.Option(
+        "--accept-forgetting",
+        help="train without your rows of an earlier version, although the model then forgets them",
+    ),
+]
 ThroughHostOpt = Annotated[
     bool,
     typer.Option(
@@ -154,7 +161,7 @@ ForRecipeOpt = Annotated[
 
 OPTION_GROUPS = {
     "Common options": "--data --columns --name --eval-data --max-steps",
-    "Earlier versions": "--earlier-data --earlier-eval-data",
+    "Earlier versions": "--earlier-data --earlier-eval-data --accept-forgetting",
     "This machine": "--device --bits --num-experts --experts --sft",
     "Several GPUs": "--ranks --strategy --max-restarts",
     "Network": "--up --through-host --outbound-only --listen --announce --wait",
@@ -173,6 +180,7 @@ def join(
     eval_data: EvalDataOpt = None,
     earlier_data: EarlierDataOpt = None,
     earlier_eval_data: EarlierEvalDataOpt = None,
+    accept_forgetting: AcceptForgettingOpt = False,
     columns: ColumnsOpt = None,
     dataset: DatasetOpt = None,
     device: DeviceOpt = None,
@@ -210,6 +218,7 @@ def join(
         "eval_data": eval_data,
         "earlier_data": earlier_data,
         "earlier_eval_data": earlier_eval_data,
+        "accept_forgetting": accept_forgetting or None,
         "columns": parse_columns(columns),
         "dataset": dataset,
         "device": device,

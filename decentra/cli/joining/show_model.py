@@ -96,6 +96,8 @@ def _describe_version(ancestry: Ancestry, position: int) -> dict[str, str]:
         return rows
     if contributors := _describe_contributors(version):
         rows["contributors"] = contributors
+    if version.revoked:
+        rows["revoked"] = format_truncated_list(version.revoked, MAX_LISTED_NAMES)
     if version.reset:
         rows["experts reset"] = format_truncated_list(version.reset, MAX_LISTED_NAMES)
     parents = [_label(ancestry, parent) for parent in version.parents]

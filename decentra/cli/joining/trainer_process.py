@@ -109,7 +109,8 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
         check_locations(config.locations)
 
         from decentra.ipc.sidecar import ABORT_TIMEOUT_S
-        from decentra.runs.cache import cached_manifest
+        from decentra.runs.cache import cached_manifest, model_folder
+        from decentra.runs.earlier_rows import check_earlier_rows
 
     # `activity.announce` runs a background thread, and forking with threads is unsafe. The fork
     # must therefore stay outside these blocks.
@@ -120,6 +121,7 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
             manifest = cached_manifest(parsed_invite.run_id)
             assert manifest is not None
             _check_options(manifest, config)
+            check_earlier_rows(manifest, model_folder(parsed_invite.run_id), config)
         config = confirm_dataset(manifest, config, fetched.plans)
         words = _current_options(invite, config)
         if not job.is_rank():

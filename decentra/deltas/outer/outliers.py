@@ -221,7 +221,7 @@ def _mirror_degrees(part: Fragment, deltas: Mapping[PeerId, DecodedPacket]) -> d
     """
 
     def magnitudes(values_n: Tensor) -> Tensor:
-        tensors = values_n.abs().split([slot.size for slot in part.slots])
+        tensors = torch.split(values_n.abs(), [slot.size for slot in part.slots])
         return torch.cat([values / values.mean().clamp_min(TINY) - 1 for values in tensors])
 
     by_sign = _relative_correlations(deltas, torch.sign)

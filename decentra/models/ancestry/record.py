@@ -69,7 +69,10 @@ class Version(BaseModel):
         round: The round of that run.
         trains_full_weights: Whether that run trained full weights instead of an adapter.
         has_custom_loops: Whether the peers of that run used their own training loops.
+        has_public_data: Whether that run had a public dataset.
+        is_pretraining: Whether that run was a pretraining run.
         contributors: The peers whose training is in this version, not counting its ancestors.
+        revoked: The contributors that the run's organiser had revoked.
         is_unattributed: Whether the only contributor is the name of a folder, because
             `decentra train` was not given a name.
         private_contributors: Further contributors, as the results of `hash_contributor`.
@@ -93,7 +96,10 @@ class Version(BaseModel):
     round: _Count | None = None
     trains_full_weights: bool = False
     has_custom_loops: bool = False
+    has_public_data: bool = False
+    is_pretraining: bool = False
     contributors: _Names = ()
+    revoked: _Names = ()
     is_unattributed: bool = False
     private_contributors: Annotated[tuple[Digest, ...], Field(max_length=MAX_CONTRIBUTORS)] = ()
     reset: _Names = ()
@@ -101,10 +107,21 @@ class Version(BaseModel):
     is_complete: bool = False
     parents: Annotated[tuple[_Count, ...], Field(max_length=MAX_VERSIONS)] = ()
 
+    @property
+    def is_from_pretraining(self) -> bool:
+        """Whether a run pretrained this version. Earlier releases only show it by its parents."""
+        is_from_scratch = self.trains_full_weights and self.is_complete and not self.parents
+        return self.is_pretraining or is_from_scratch
+
     def has_contributor(self, name: str) -> bool:
-        """Returns whether a peer trained this version. Names that look alike are equal."""
-        is_listed = names.skeleton(name) in map(names.skeleton, self.contributors)
+        """Returns whether a peer of this name trained this version, whatever the name's case."""
+        is_listed = names.canonical(name) in map(names.canonical, self.contributors)
         return is_listed or hash_contributor(name, self.digest) in self.private_contributors
+
+    def may_have_private_contributor(self, name: str) -> bool:
+        """Returns whether an earlier release has concealed this name, or one that looks like it."""
+        concealed = compute_digest(f"{self.digest}:{names.unmarked_skeleton(name)}".encode())
+        return concealed in self.private_contributors
 
     def is_same_model(self, other: Version) -> bool:
         """Returns whether two versions have the same weights, or the same commit on the Hub."""
@@ -114,7 +131,7 @@ class Version(BaseModel):
 
 def hash_contributor(name: str, weights: Digest | None) -> Digest:
     """Returns a digest with which a contributor's name can be looked up, but not listed."""
-    return compute_digest(f"{weights}:{names.skeleton(name)}".encode())
+    return compute_digest(f"{weights}:{names.canonical(name)}".encode())
 
 
 _VERSIONS: TypeAdapter[tuple[Version, ...]] = TypeAdapter(

@@ -13,7 +13,7 @@ from typing import Literal
 
 from decentra.errors import ConfigError
 from decentra.models.ancestry.record import Ancestry, Version
-from decentra.protocol.names import is_pseudonym, skeleton
+from decentra.protocol.names import canonical, is_pseudonym, skeleton
 from decentra.runtime.units import format_truncated_list
 
 MAX_LISTED_NAMES = 20
@@ -61,23 +61,26 @@ class Withdrawal:
     @property
     def remaining_peers(self) -> list[str]:
         """The other contributors of the `lost` versions."""
-        withdrawn = set(map(skeleton, self.names))
-        by_skeleton = {
-            skeleton(name): name for version in self.lost for name in version.contributors
+        withdrawn = set(map(canonical, self.names))
+        peers = {canonical(name): name for version in self.lost for name in version.contributors}
+        return sorted(name for key, name in peers.items() if key not in withdrawn)
+
+    @property
+    def revoked_peers(self) -> list[str]:
+        """Those `remaining_peers` that were revoked in the last version that they trained."""
+        is_revoked = {
+            canonical(name): name in version.revoked
+            for version in self.lost
+            for name in version.contributors
         }
-        return sorted(name for key, name in by_skeleton.items() if key not in withdrawn)
+        return [name for name in self.remaining_peers if is_revoked[canonical(name)]]
 
     def last_round_before(self, position: int) -> int | None:
         """Returns an unaffected round of an affected version's run, if the peers joined it late."""
         version = self.ancestry.versions[position]
         if any(self.findings[parent].status != "unaffected" for parent in version.parents):
             return None
-        withdrawn = set(map(skeleton, self.names))
-        suspects = [
-            name
-            for name in version.contributors
-            if skeleton(name) in withdrawn or _may_be_alias(name, self.names)
-        ]
+        suspects = [name for name in version.contributors if _may_be_alias(name, self.names)]
         rounds = [version.joined_after.get(name, 0) for name in suspects]
         return (version.is_complete and min(rounds, default=0)) or None
 
@@ -117,7 +120,7 @@ def _make_finding(
     """`peers` are those of `names` that stand for people, and not only for their folders."""
     if matches := list(filter(version.has_contributor, names)):
         reason = f"trained by {', '.join(matches)}"
-        if not set(map(skeleton, matches)).isdisjoint(map(skeleton, version.reset)):
+        if not set(map(canonical, matches)).isdisjoint(map(canonical, version.reset)):
             reason += "; resetting experts is not exact unlearning"
         return VersionFinding("affected", reason)
     if "affected" in inherited:
@@ -133,19 +136,24 @@ def _make_finding(
         return VersionFinding(
             "unknown", f"{alias_list} may be {' or '.join(names)} under another name"
         )
+    if concealed := list(filter(version.may_have_private_contributor, names)):
+        return VersionFinding("unknown", f"it conceals a name like {' or '.join(concealed)}")
     if "unknown" in inherited:
         return VersionFinding("unknown", "it descends from a version that may be affected")
     return VersionFinding("unaffected")
 
 
 def _may_be_alias(contributor: str, names: Sequence[str]) -> bool:
-    """Returns whether a peer has no name, or one that the host numbered because it was taken."""
-    unnumbered = re.sub(r"-[2-9]$", "", contributor)
-    return is_pseudonym(contributor) or skeleton(unnumbered) in map(skeleton, names)
+    """Returns whether a peer has no name, a similar one, or one that the host has numbered."""
+    spellings = {skeleton(contributor), skeleton(re.sub(r"-[2-9]$", "", contributor))}
+    return is_pseudonym(contributor) or not spellings.isdisjoint(map(skeleton, names))
 
 
 def _check_is_listed(ancestry: Ancestry, name: str) -> None:
-    if any(version.has_contributor(name) for version in ancestry.versions):
+    versions = ancestry.versions
+    if any(
+        each.has_contributor(name) or each.may_have_private_contributor(name) for each in versions
+    ):
         return
     contributors = sorted(
         {contributor for version in ancestry.versions for contributor in version.contributors}

@@ -68,12 +68,15 @@ class RunStatus:
         swarm: The run's peers, as last known to the queried host or peer.
         diagnostics: Additional status information, which only a running host provides.
         view_of: If the host is unreachable, the name of the peer that was queried instead.
+        entries: The signed entries that `state` results from, starting with a snapshot. Empty if
+            the state is not from a host or a peer that is online.
     """
 
     state: RunState
     swarm: SwarmView
     diagnostics: Diagnostics = field(default_factory=Diagnostics)
     view_of: str | None = None
+    entries: Sequence[bytes] = ()
 
 
 def make_view(state: RunState) -> SwarmView:

@@ -29,6 +29,7 @@ from decentra.hub.files import ANCESTRY_FILE
 from decentra.hub.sanitiser import EXPORTED_TENSORS_FILE, PARENTS_FILE
 from decentra.ids import BUFFER_MODULES, DENSE, ModuleId
 from decentra.models.ancestry.folders import read_parents
+from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
 from decentra.models.hf.meta_model import count_parameters
 from decentra.models.hf.model_settings import extract_model_settings
 from decentra.models.hf.saved_tensors import check_base_is_loaded, list_saved_tensors, saved_state
@@ -112,8 +113,10 @@ def create_custom_run(
     # transformers remembers the folder that it loaded. The script may have loaded more since.
     source = getattr(model, "name_or_path", None)
     is_fine_tuned = bool(source) and not is_adapter and early_manifest.inner_lr is None
+    licence = read_licence(Path(source)) if source and isinstance(source, str) else None
     merged = merge_settings(
         default_settings,
+        {"licence": licence or UNKNOWN_LICENCE},
         {"outer": {"plausible_step": FINE_TUNING_STEP} if is_fine_tuned else {}},
         {"kind": RunKind.CUSTOM, "placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
         {"codec": defaults.update_codec(early_manifest, default_settings["codec"]["name"])},

@@ -60,6 +60,7 @@ from decentra.models.hf.architecture import count_positions, limit_length
 from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
 from decentra.models.hf.checkpoint_format import describe_format
 from decentra.models.hf.meta_model import build_meta_model
+from decentra.models.hf.row_arguments import read_row_arguments
 from decentra.models.hf.saved_tensors import list_saved_tensors
 from decentra.models.optimizer import count_muon_flops
 from decentra.models.scratch import build_model
@@ -222,6 +223,10 @@ def create_run(
             "model": {"is_pretrained": True, "has_new_adapter": is_adapter and trained is None},
             "hub": initial.hub if is_adapter else None,
         }
+    if initial.folder is not None:
+        previous = initial.folder if trained is None else trained.folder
+        user_settings = _with_recorded_arguments(user_settings, previous, is_pretraining)
+        early_manifest = parse_early_manifest(user_settings)
     lora = lora or Lora()
     # Without a shared attention adapter, the peer with the most data dominates the model and the
     # other peers' topics are underfitted.
@@ -265,10 +270,10 @@ def create_run(
                     sharing, weights, size, merge_settings(user_settings, computed)
                 )
             default_settings = _finetuning_defaults(weights, size, sharing, early_manifest, rank)
-        if initial.folder is not None:  # The base model's licence applies to derived models.
-            parents = [initial.folder] if trained is None else [initial.folder, trained.folder]
-            licence = read_licence(*parents) or UNKNOWN_LICENCE
-            default_settings = merge_settings(default_settings, {"licence": licence})
+        # The base model's licence applies to derived models.
+        parents = filter(None, [initial.folder, None if trained is None else trained.folder])
+        licence = read_licence(*parents) or UNKNOWN_LICENCE
+        default_settings = merge_settings(default_settings, {"licence": licence})
         if sharing.placement is not None and (is_adapter or not sharing.trains_dense):
             default_settings["sft"]["router_aux_loss_coef"] = (
                 0.0  # A frozen router cannot be load-balanced.
@@ -309,6 +314,27 @@ def create_run(
             if any(row.is_chat for row in decode_held_out(held_out_file)):
                 check_allows_chats(draft)
         return write_run(run, draft, weights, size, files, given_settings)
+
+
+def _with_recorded_arguments(
+    settings: Settings, previous: Path, is_pretraining: bool
+) -> dict[str, Any]:
+    """Adds the arguments with which the previous version read its rows, unless others are given.
+
+    Otherwise the next version would train on other tokens, and its losses would not be comparable.
+    Fine-tuning does not take them from pretraining, whose window length would truncate chats.
+    """
+    recorded = read_row_arguments(previous)
+    recorded.pop("truncation_mode", None)  # a run cannot set it
+    given = settings.get("sft") or {}
+    inherited = {
+        key: value for key, value in recorded.items() if value is not None and key not in given
+    }
+    if not inherited or read_parents([], previous).newest.is_from_pretraining != is_pretraining:
+        return dict(settings)
+    options = " ".join(f"--sft {key}={json.dumps(value)}" for key, value in inherited.items())
+    activity.print_line(f"as in the previous version, the run uses {options}")
+    return merge_settings({"sft": inherited}, settings)
 
 
 def _chat_settings(initial: InitialModel, meta_model: PreTrainedModel) -> Settings:

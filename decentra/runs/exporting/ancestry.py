@@ -17,7 +17,8 @@ from decentra.models.ancestry.folders import write_ancestry
 from decentra.models.ancestry.record import MAX_CONTRIBUTORS, Ancestry, Version
 from decentra.protocol import names, participation
 from decentra.protocol.run_state import RunState
-from decentra.runs.exporting.training_record import public_names
+from decentra.runs.exporting.credit import Credit
+from decentra.runs.exporting.training_record import public_names, revoked_names
 
 
 def make_run_version(
@@ -25,6 +26,7 @@ def make_run_version(
     num_rounds: int,
     weights: dict[FragmentId, Digest],
     reset_experts: Sequence[int] = (),
+    credit: Credit | None = None,
 ) -> Version:
     """Describes the weights of a round, with the peers under the names that the model card uses.
 
@@ -33,6 +35,7 @@ def make_run_version(
         num_rounds: The round.
         weights: The digests of the round's fragments.
         reset_experts: The experts that `pull --without` has reset.
+        credit: The result of `read_credit` for these weights.
     """
     manifest = state.manifest
     renamed = public_names(state)
@@ -40,7 +43,7 @@ def make_run_version(
     def public(name: str) -> str:
         return names.clean(renamed.get(name, name))
 
-    first_rounds = _first_rounds(state, weights)
+    first_rounds = _first_rounds(state, weights, credit)
     contributors = sorted(first_rounds, key=public)[:MAX_CONTRIBUTORS]
     kept_rounds = {*state.kept_rounds, *state.milestones} - {0}
     last_absent = {public(name): first_rounds[name] - 1 for name in contributors}
@@ -52,20 +55,28 @@ def make_run_version(
         round=num_rounds,
         trains_full_weights=not manifest.is_adapter,
         has_custom_loops=manifest.kind is RunKind.CUSTOM,
+        is_pretraining=manifest.is_pretraining,
+        has_public_data=manifest.dataset is not None,
         contributors=tuple(map(public, contributors)),
+        revoked=tuple(map(public, sorted(revoked_names(state).intersection(contributors)))),
         reset=tuple(public(name) for name in contributors if name in reset),
         joined_after={name: last for name, last in last_absent.items() if last in kept_rounds},
         is_complete=len(contributors) == len(first_rounds),
     )
 
 
-def _first_rounds(state: RunState, weights: dict[FragmentId, Digest]) -> dict[str, int]:
+def _first_rounds(
+    state: RunState, weights: dict[FragmentId, Digest], credit: Credit | None
+) -> dict[str, int]:
     """Returns the first round that may contain each contributor of these weights, by name.
 
-    Only a synchronous run records who contributed to which round. In other runs, every peer with a
-    merged delta counts from round 1, even if its rounds came later or were rolled back.
+    Only a synchronous run records who contributed to which round. In other runs, every contributor
+    counts from round 1. Without `credit`, so does a peer whose rounds came later or were rolled
+    back.
     """
     number = state.find_round(weights)
+    if number is None and credit is not None:
+        return dict.fromkeys(credit, 1)
     if number is None:
         return {member.name: 1 for member in state.members.values() if member.contributed}
     first_rounds = {}

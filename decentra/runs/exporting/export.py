@@ -37,6 +37,7 @@ from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import report_coverage, without_experts
 from decentra.runs.exporting.ancestry import make_run_version, write_run_ancestry
+from decentra.runs.exporting.credit import read_credit
 from decentra.runs.exporting.fetch_weights import (
     FetchedWeights,
     average_last_rounds,
@@ -193,7 +194,8 @@ async def _export(
         is_modified = num_averaged > 1 or bool(reset)
         digest = NO_DIGEST if is_modified else combined_digest(details["weights"])
         training = async_record(status.state, evaluations or (), details["num_rounds"], digest)
-    training = with_credit(training, status.state)
+    credit = await read_credit(reader, before.state, details["num_rounds"])
+    training = with_credit(training, status.state, credit)
     training = replace(training, warning=f"{training.warning} {loss_warning}".strip())
     training = replace(training, stages=stages_until(status.state, details["num_rounds"]))
     training = with_public_names(training, status.state)
@@ -209,7 +211,9 @@ async def _export(
             details["base"] = str(options.target.absolute() / BASE_FOLDER)
     write_prompt_format(folder, _trained_format(status.state))
     write_row_arguments(folder, reader.manifest.sft or {})
-    version = make_run_version(status.state, details["num_rounds"], details["weights"], reset)
+    version = make_run_version(
+        status.state, details["num_rounds"], details["weights"], reset, credit
+    )
     write_run_ancestry(folder, reader.manifest, trained.files, version)
 
     return {

@@ -19,13 +19,13 @@ from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.devices.footprint import FLOAT_BYTES
 from decentra.errors import ConfigError, IntegrityError, Refused, Unreachable
 from decentra.ids import Digest, FragmentId, get_experts
-from decentra.protocol import fragment_progress, lineage, log
+from decentra.protocol import lineage, log
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log import FragmentState
 from decentra.protocol.log_encoding import parse_entry, without_signature
 from decentra.protocol.messages import RestorePoint, RoundCheckpoint
 from decentra.protocol.removal import Removal, plan_removal
-from decentra.protocol.requests import GetBlob
+from decentra.runs.exporting.newest_weights import NewestWeights, TooSlow
 from decentra.runs.exporting.weight_average import mean_of_last, num_entries_to_read, updates_before
 from decentra.runs.reading.reader import RunReader
 from decentra.runtime import activity
@@ -54,23 +54,24 @@ class FetchedWeights:
 
 
 async def fetch_weights(reader: RunReader, round_number: int | None = None) -> FetchedWeights:
-    """Downloads the weights of round `round_number`, or the newest weights by default.
+    """Downloads the weights of round `round_number`, or those of the newest round by default.
 
     Raises:
         ConfigError: The requested round is no longer stored.
     """
     layout = await reader.layout()
-    if round_number is None:
-        return await _fetch_newest(reader, layout)
-
     status = await reader.retry(reader.status)
-    if round_number == _newest_round(status):
-        expected = _combined_digest(status.state.fragment_states)
-        weights = await _fetch_newest(reader, layout)
-        if _combined_digest(weights.states) == expected:
-            return weights
-        del weights  # the run has advanced in the meantime
+    if round_number in (None, _newest_round(status)):
+        with suppress(TooSlow):
+            weights = await _fetch_newest(reader, layout)
+            if round_number in (None, weights.num_rounds):
+                return weights
+            del weights  # the run has advanced in the meantime
         status = await reader.retry(reader.status)
+    if round_number is None:  # The host keeps a checkpoint for much longer than a recent round.
+        round_number = max(_checkpoints(status), default=0)
+        reason = f"the run advances faster than this download, so it takes round {round_number}"
+        reader.events.emit("waiting", reason=reason)
     index, expected = await _fetch_index(reader, status, round_number)
     weights = await _fetch_retained_round(reader, layout, index, round_number)
     if _combined_digest(weights.states) != expected:
@@ -117,36 +118,10 @@ def _newest_round(status: RunStatus) -> int | None:
 
 
 async def _fetch_newest(reader: RunReader, layout: Layout) -> FetchedWeights:
-    vectors = {}
-    states = {}
+    download = NewestWeights(reader, layout)
     for fragment in _with_progress(layout):
-        blob, state = await reader.retry(partial(_fetch_fragment, reader, fragment))
-        vectors[fragment.id] = decode_weights(fragment, blob)
-        states[fragment.id] = state
-    branch_points = (await reader.retry(reader.status)).state.branch_points
-    num_rounds = lineage.get_restored_round(
-        branch_points, fragment_progress.num_rounds(states.values())
-    )
-    return FetchedWeights(layout, vectors, states, num_rounds)
-
-
-async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes, FragmentState]:
-    # Each attempt requests the current digest, because a live run keeps advancing.
-    status = await reader.status()
-    newest = status.state.fragment_states[fragment.id]
-    refusals = []
-    for state in (newest, *reader.earlier_states(fragment.id)):
-        request = GetBlob(state.weights, fragment.id, entry=state.entry)
-        try:
-            blob = await reader.fetch(request, FLOAT_BYTES * fragment.num_elements)
-        except Refused as error:  # the source has older or newer weights than requested
-            refusals.append(str(error))
-            continue
-        if refusals:
-            reason = "no peer has the newest round, so parts of the model are from an earlier round"
-            reader.events.emit("reading-peers", reason=reason)
-        return blob, state
-    raise Unreachable(refusals[0])
+        await reader.retry(partial(download.add, fragment))
+    return FetchedWeights(layout, download.vectors, download.states, download.num_rounds)
 
 
 async def _fetch_index(

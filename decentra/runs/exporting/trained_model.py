@@ -25,7 +25,7 @@ from decentra.models.adapters import b_matrix_changes, build_adapted_meta_model,
 from decentra.models.checkpoints import ChangeTensor, tensor_shapes, write_model
 from decentra.models.hf.adapter_config import check_adapter_limits, load_adapter_config
 from decentra.models.hf.adapter_loading import check_tensors_fit
-from decentra.models.hf.card import ModelCard, TrainingRecord, write_card
+from decentra.models.hf.card import UNKNOWN_LICENCE, ModelCard, TrainingRecord, write_card
 from decentra.models.hf.checkpoint_format import read_format
 from decentra.models.hf.dtypes import DEFAULT_DTYPE, to_saved_dtype, with_dtype
 from decentra.models.hf.export import write_listed_tensors, write_small_files
@@ -68,7 +68,7 @@ class TrainedModel:
         return ModelCard(
             name=self.manifest.name,
             description=self.manifest.description,
-            licence=self.manifest.licence,
+            licence=self.manifest.chosen_licence or UNKNOWN_LICENCE,
             base_model=self.manifest.hub or checkpoint_format.get("hub"),
             model_class=model_class,
             training=self.training,

@@ -24,6 +24,7 @@ from decentra.protocol.results import losses_differ, set_label
 from decentra.protocol.run_state import RunState
 from decentra.protocol.stages import compute_usage
 from decentra.runs.coverage import MIN_COVERAGE
+from decentra.runs.exporting.credit import Credit
 from decentra.runs.losses import group_by_rows, merge_group
 from decentra.runs.result import (
     EARLIER_LEGEND,
@@ -36,6 +37,7 @@ from decentra.runs.result import (
 from decentra.runtime.units import format_number
 
 ASYNC_TITLES = ("peer", "held-out loss before", "after", "measured at round")
+FIRST_FORMAT_WITH_CREDIT = 13  # An earlier log has no counts from before its host was upgraded.
 FIRST_FORMAT_WITH_PSEUDONYMS = 14
 LOSSES = "Each peer measured the losses on its own held-out data."
 SHARED_ROWS = "Peers with the same held-out rows show the same losses."
@@ -172,28 +174,40 @@ def _has_changed_data(state: RunState, first: PeerEvaluation, second: PeerEvalua
     return len(sizes) > 1 or (is_comparable and has_other_loss)
 
 
-def with_credit(record: TrainingRecord, state: RunState) -> TrainingRecord:
-    """Adds a column with the tokens of each peer's accepted deltas to a record's table."""
+def with_credit(record: TrainingRecord, state: RunState, credit: Credit | None) -> TrainingRecord:
+    """Adds a column with each peer's tokens in the exported weights, and marks revoked peers.
+
+    Args:
+        record: The record without credit.
+        state: The run's state.
+        credit: The result of `read_credit`. If it is None, the column is left out.
+    """
     unit = "inputs" if state.manifest.kind is RunKind.CUSTOM else "tokens"
     members = state.members.values()
-    tokens = {member.name: member.num_tokens for member in members if member.contributed}
+    contributors = {each.name for each in members if each.contributed} if credit is None else credit
     titles, *rows = record.table
-    unlisted = sorted(tokens.keys() - {cells[0] for cells in rows})
+    unlisted = sorted(set(contributors) - {cells[0] for cells in rows})
     rows += [(name, *["-"] * (len(titles) - 1)) for name in unlisted]
-    if state.manifest.format < 13:  # Its log has no counts from before the host was upgraded.
-        return replace(record, table=[titles, *rows])
+    notes = [record.note.rstrip()]
+    if revoked := sorted(revoked_names(state).intersection(contributors)):
+        notes.append(f"The organiser has revoked {', '.join(revoked)}.")
+    if credit is None or state.manifest.format < FIRST_FORMAT_WITH_CREDIT:
+        return replace(record, table=[titles, *rows], note=" ".join(notes))
     table = [(*titles, f"contributed {unit}")]
     peers = {*state.participants, *(member.name for member in members)}
     for label, *values in rows:
-        table.append((label, *values, f"{tokens.get(label, 0):,}" if label in peers else ""))
-    note = f"The contributed {unit} are totals over the whole run"
-    if state.branch:
-        note += ", including rounds that were rolled back"
-    note += (
-        ". They measure a peer's work, not its influence on the model: a late or clipped "
-        "contribution counts in full here, but with less weight in the model."
+        table.append((label, *values, f"{credit.get(label, 0):,}" if label in peers else ""))
+    notes.append(
+        f"The contributed {unit} are those of the rounds that led to these weights. They measure a "
+        "peer's work, not its influence on the model: a late or clipped contribution counts in "
+        "full here, but with less weight in the model."
     )
-    return replace(record, table=table, note=f"{record.note.rstrip()} {note}")
+    return replace(record, table=table, note=" ".join(notes))
+
+
+def revoked_names(state: RunState) -> set[str]:
+    """Returns the names of the peers that the organiser has revoked."""
+    return {member.name for member in state.members.values() if member.peer in state.revoked}
 
 
 def public_names(state: RunState) -> dict[str, str]:

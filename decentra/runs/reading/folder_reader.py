@@ -22,8 +22,14 @@ from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.log_encoding import parse_entry, signed_after, without_signature
+from decentra.protocol.log_encoding import (
+    NumberedEntry,
+    parse_entry,
+    signed_after,
+    without_signature,
+)
 from decentra.protocol.messages import (
+    NO_DIGEST,
     Diagnostics,
     PeerView,
     Role,
@@ -65,6 +71,7 @@ class _StoredRun:
         files: The files needed to rebuild each fragment's newest weights.
         history: The index for rebuilding earlier rounds, or None for a peer's directory.
         checkpoints: The full-model checkpoints that the host has retained.
+        log_file: A copy of the host's log, or None for a peer's directory.
     """
 
     root: Path
@@ -74,6 +81,7 @@ class _StoredRun:
     files: Mapping[FragmentId, FragmentFiles]
     history: RoundHistory | None = None
     checkpoints: tuple[RoundCheckpoint, ...] = ()
+    log_file: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -115,6 +123,19 @@ class FolderReader(RunReader):
         state = self.stored.signed_log.state
         valid = without_discarded(evaluations, state)
         return [item for item in valid if item.peer not in state.revoked]
+
+    async def all_entries(self) -> Sequence[NumberedEntry] | None:
+        if self.stored.log_file is None:
+            return None
+        with closing(LogStore(self.stored.log_file)) as store:
+            last = self.stored.signed_log.state.number
+            entries = [
+                NumberedEntry(number, entry, NO_DIGEST)
+                for number, _, entry in map(
+                    parse_entry, map(without_signature, store.read(0, last))
+                )
+            ]
+        return [logged for logged in entries if logged.number <= last]
 
     async def round_history(self) -> RoundHistory | None:
         return self.stored.history
@@ -182,7 +203,14 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
         files = _weights_on_disk(replica, signed_log, blob_folders, events)
         blobs = BlobStore(scratch, read_only_folders=blob_folders)
         stored = _StoredRun(
-            run.host, signed_log, blobs, run.layout(manifest), files, history, replica.checkpoints
+            run.host,
+            signed_log,
+            blobs,
+            run.layout(manifest),
+            files,
+            history,
+            replica.checkpoints,
+            scratch / LOG_FILE,
         )
         yield FolderReader(manifest, events, trust, stored)
 

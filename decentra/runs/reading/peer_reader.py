@@ -13,8 +13,7 @@ from pathlib import Path
 
 from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.gossip.download import Downloader
-from decentra.ids import FragmentId
-from decentra.protocol import log, timing
+from decentra.protocol import timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.coordination.views import RunStatus
@@ -71,14 +70,6 @@ class PeerReader(RunReader):
                 raise Unreachable(str(error)) from None
 
         return await retry(attempt, RETRY_S, self.events)
-
-    def earlier_states(self, fragment: FragmentId) -> Sequence[log.FragmentState]:
-        """Returns the fragment's earlier states, newest first, as fallbacks.
-
-        They are needed if the host went offline after announcing an update but before any peer
-        fetched it.
-        """
-        return self.newest.result.earlier_states[fragment][::-1]
 
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
         return signed_after(self.newest.result.entries, after)[:limit]

@@ -11,11 +11,9 @@ delegated to it.
 
 import asyncio
 import tempfile
-from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
 from pathlib import Path
 
 from decentra.config import PeerConfig
@@ -23,13 +21,12 @@ from decentra.errors import DecentraError, Unreachable
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.network import GossipNetwork
 from decentra.gossip.records import lookup_contacts
-from decentra.ids import FragmentId, PeerId, short
-from decentra.protocol import fragment_progress, log, names, serialization, timing
+from decentra.ids import PeerId, short
+from decentra.protocol import names, serialization, timing
 from decentra.protocol.auth.credentials import TrustChain, delegate_credentials
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.coordination.views import RunStatus
-from decentra.protocol.log_encoding import parse_entry, without_signature
 from decentra.protocol.messages import Diagnostics, SwarmView
 from decentra.protocol.requests import GetLog, GetSwarm, SwarmReport
 from decentra.runs.access import gossip_network
@@ -58,24 +55,6 @@ class SurveyResult:
     status: RunStatus
     entries: tuple[bytes, ...]
     sources: tuple[PeerId, ...]
-
-    @cached_property
-    def earlier_states(self) -> dict[FragmentId, list[log.FragmentState]]:
-        """Each fragment's states since its last rollback, oldest first, excluding the newest."""
-        newest: dict[FragmentId, log.FragmentState] = {}
-        states_by_fragment = defaultdict[FragmentId, list[log.FragmentState]](list)
-        for signed in self.entries:
-            number, _, entry = parse_entry(without_signature(signed))
-            if isinstance(entry, log.Snapshot):
-                newest = {state.fragment: state for state in entry.fragment_states}
-            for fragment, state in fragment_progress.fragment_states_after(
-                newest, number, entry
-            ).items():
-                states_by_fragment[fragment].append(newest[fragment])
-                if state.num_rollbacks > newest[fragment].num_rollbacks:
-                    states_by_fragment[fragment].clear()
-                newest[fragment] = state
-        return states_by_fragment
 
 
 @dataclass(frozen=True)
@@ -196,7 +175,9 @@ def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
         peers[peer] = replace(answer.report.me, peer=peer, name=name, is_live=True)
     swarm = SwarmView(peers=tuple(peers.values()), host=newest.state.host)
     diagnostics = Diagnostics("rounds are paused while the host is offline")
-    status = RunStatus(newest.state, swarm, diagnostics, view_of=peers[sources[0]].name)
+    status = RunStatus(
+        newest.state, swarm, diagnostics, view_of=peers[sources[0]].name, entries=tuple(newest.tail)
+    )
     return SurveyResult(status, newest.tail, sources)
 
 

@@ -27,7 +27,7 @@ from decentra.hub.auxiliary_files import (
     files_to_fetch,
     small_files_to_fetch,
 )
-from decentra.ids import Digest, FragmentId
+from decentra.ids import Digest
 from decentra.protocol import timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.invite import Invite
@@ -35,7 +35,6 @@ from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.log import FragmentState
 from decentra.protocol.log_encoding import NumberedEntry
 from decentra.protocol.messages import PeerView, Role, Share
 from decentra.protocol.requests import GetBlob
@@ -115,9 +114,9 @@ class RunReader(ABC):
         """Makes a request. Subclasses retry it after transient failures."""
         return await request()
 
-    def earlier_states(self, fragment: FragmentId) -> Sequence[FragmentState]:
-        """Returns fallback states for a fragment whose newest weights are missing, newest first."""
-        return ()
+    async def all_entries(self) -> Sequence[NumberedEntry] | None:
+        """Returns the host's whole log, or None if the source is a peer."""
+        return None
 
     async def round_history(self) -> RoundHistory | None:
         """Returns the index for rebuilding earlier rounds, or None if the source is a peer."""
@@ -222,6 +221,9 @@ class HostReader(RunReader):
                 raise IntegrityError(f"the host returned no log entries after entry {number}")
             number = signed_log.position.number
         return History(signed_log.state, entries, await self.client.evaluations())
+
+    async def all_entries(self) -> Sequence[NumberedEntry]:
+        return (await self.history()).entries
 
     async def round_history(self) -> RoundHistory:
         rounds = RoundHistory(self.manifest)

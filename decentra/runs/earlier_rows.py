@@ -1,0 +1,64 @@
+"""Keeps a contributor of an earlier version from making the model forget her rows by accident.
+
+A model that trains only on new rows forgets much of what the old ones taught it. Only the peer that
+has those rows can prevent that, and the run's ancestry shows who that is.
+"""
+
+from pathlib import Path
+
+from decentra.config import Manifest, PeerConfig
+from decentra.data.files import split_location
+from decentra.errors import ConfigError
+from decentra.hub.sanitiser import PARENTS_FILE
+from decentra.models.ancestry.record import Ancestry
+
+# Peers of earlier runs may upgrade in mid-run, and must be able to continue with the same command.
+FIRST_FORMAT_WITH_EARLIER_ROWS = 15
+WAIVER = "--accept-forgetting"
+
+
+def check_earlier_rows(manifest: Manifest, folder: Path, peer: PeerConfig) -> None:
+    """Checks that a peer trains on its rows of the earlier versions again, or has waived that.
+
+    Args:
+        manifest: The run's manifest.
+        folder: The folder with the run's files.
+        peer: The peer's settings.
+
+    Raises:
+        ConfigError: The peer has trained an ancestor of the model, and leaves those rows out.
+    """
+    is_checked = manifest.format >= FIRST_FORMAT_WITH_EARLIER_ROWS and not peer.accept_forgetting
+    if not (is_checked and PARENTS_FILE in manifest.files and peer.name and peer.data):
+        return
+    parents = Ancestry.parse((folder / PARENTS_FILE).read_bytes(), f"the run's {PARENTS_FILE}")
+    trained = [
+        version
+        for version in parents.versions
+        if version.has_contributor(peer.name) and not version.has_public_data
+    ]
+    if not trained:
+        return
+    introduction = (
+        f"{peer.name} has trained '{trained[-1].name}', an earlier version of this model. Without "
+        "those rows, the model forgets much of what it learned from them."
+    )
+    locations = [location for earlier_set in peer.earlier for location in earlier_set.data]
+    if not locations:
+        raise ConfigError(
+            f"{introduction} To train and validate on them again, add '--data OLD_DATA "
+            f"--earlier-data v1=OLD_DATA'. To go on without them, add {WAIVER}"
+        )
+    for location in locations:
+        if not any(_contains(data, location) for data in peer.data):
+            raise ConfigError(
+                f"{introduction} --earlier-data only validates on them, so also pass {location} to "
+                "--data. If your data has these rows already, or to go on without them, add "
+                f"{WAIVER}"
+            )
+
+
+def _contains(outer: str | Path, inner: str | Path) -> bool:
+    (outer_path, outer_split), (inner_path, inner_split) = map(split_location, (outer, inner))
+    is_inside = inner_path.resolve().is_relative_to(outer_path.resolve())
+    return is_inside and (outer_split in (None, inner_split) or inner_path != outer_path)
