@@ -16,6 +16,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -113,6 +114,8 @@ class _Job:
         result: The future that receives the return value of `answer`, or the `refusal` exception.
             None if no caller is waiting.
         refusal: The exception that `call` raised.
+        command: The organiser's command, if `call` executes one. See `_execute_command`.
+        is_stored: Resolves to whether that command is in the log. None until it is tried.
     """
 
     call: Callable[[float], list[Effect]]
@@ -122,6 +125,8 @@ class _Job:
     spent_s: float = 0.0
     result: asyncio.Future[Any] | None = None
     refusal: Refused | HostBusy | None = None
+    command: AdminCommand | None = None
+    is_stored: asyncio.Future[bool] | None = None
 
     @property
     def is_cancelled(self) -> bool:
@@ -248,10 +253,13 @@ class Service:
         while True:
             jobs = await self._next_jobs()
             self._end_if_superseded()
+            for job in jobs:
+                if job.command is not None and not job.is_cancelled:
+                    await self._execute_command(job, job.command)
             jobs = [job for job in jobs if not job.is_cancelled]
 
             start_cpu_s = time.thread_time()
-            effects = self._decide(jobs)
+            effects = self._decide([job for job in jobs if job.command is None])
             spent_s = time.thread_time() - start_cpu_s
             signed_entries = await self._write(effects)
             start_cpu_s = time.thread_time()
@@ -305,7 +313,35 @@ class Service:
             async with asyncio.timeout(timing.WRITE_S):
                 await self._submit(job)
         except TimeoutError:
-            raise HostBusy(f"{self.blocked_reason or 'the host is busy'}; try again") from None
+            if job.is_stored is None or not await job.is_stored:
+                raise HostBusy(f"{self.blocked_reason or 'the host is busy'}; try again") from None
+
+    async def _execute_command(self, job: _Job, command: AdminCommand) -> None:
+        """Carries out an organiser's command if its entries can be stored now, and else refuses it.
+
+        Other entries change the coordinator first, and wait for a full disk. The organiser would
+        then be told of a failure, although the command takes effect later. A command is therefore
+        tried on a copy of the coordinator.
+        """
+        job.is_stored = asyncio.get_running_loop().create_future()
+        now = _now()
+        rehearsal = deepcopy(self.coordinator, {id(self.manifest): self.manifest})
+        signed_entries = self._sign(rehearsal.command(command, now))
+        try:
+            if signed_entries:
+                await self.compute(self.store.append, signed_entries)
+        except OSError as error:
+            job.refusal = HostBusy(
+                f"nothing was changed: {_describe_disk_error(error)}, and try again"
+            )
+            job.is_stored.set_result(False)
+            job.finish()
+            return
+        effects = job.call(now)
+        self._extend_log(signed_entries)
+        self._dispatch(effects)
+        self._broadcast(signed_entries)
+        job.is_stored.set_result(True)
 
     async def _next_jobs(self) -> list[_Job]:
         """Waits for the next batch of jobs, and appends a periodic tick when necessary."""
@@ -357,12 +393,9 @@ class Service:
 
     async def _write(self, effects: Sequence[Effect]) -> list[bytes]:
         """Signs, stores and returns the new entries. Retries while the disk is full or failing."""
-        entries = [effect.entry for effect in effects if isinstance(effect, Write)]
-        if not entries:
+        signed_entries = self._sign(effects)
+        if not signed_entries:
             return []
-        signed_entries = sign_entries(
-            self.key, self.trust.run_id, self.signed_log.position, entries
-        )
         for pause_s in backoff(timing.RETRY_S, timing.CALL_S):
             try:
                 await self.compute(self.store.append, signed_entries)
@@ -375,10 +408,18 @@ class Service:
                 )
                 await asyncio.sleep(pause_s)
         self.blocked_reason = ""
-        for verified in self.signed_log.extend(signed_entries).entries:
+        self._extend_log(signed_entries)
+        return signed_entries
+
+    def _sign(self, effects: Sequence[Effect]) -> list[bytes]:
+        entries = [effect.entry for effect in effects if isinstance(effect, Write)]
+        return sign_entries(self.key, self.trust.run_id, self.signed_log.position, entries)
+
+    def _extend_log(self, signed_entries: Sequence[bytes]) -> None:
+        """Applies entries that are on disk to the service's own copy of the log."""
+        for verified in self.signed_log.extend(signed_entries).entries if signed_entries else ():
             self.retained_rounds.on_entry(verified.position.number, verified.entry)
         self._revoke(self.signed_log.state.revoked)
-        return signed_entries
 
     def _dispatch(self, effects: Sequence[Effect]) -> None:
         """Sends messages addressed to individual peers, and handles the newly written entries."""
@@ -697,11 +738,12 @@ class Service:
 
         Raises:
             Refused: The command is invalid.
-            Unreachable: The command cannot be executed at the moment.
+            Unreachable: The command cannot be executed at the moment, and has no effect.
         """
 
         async def submit(command: AdminCommand) -> None:
-            await self._submit_for_caller(_Job(partial(self.coordinator.command, command)))
+            job = _Job(partial(self.coordinator.command, command), command=command)
+            await self._submit_for_caller(job)
 
         state = self.coordinator.state
         rollbacks = Rollbacks(state, self.retained_rounds, self.host_peer)

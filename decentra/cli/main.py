@@ -21,6 +21,7 @@ from decentra.errors import (
     without_invites,
 )
 from decentra.runtime import interrupts, job, streams
+from decentra.runtime.shared_memory import as_shared_memory_error
 from decentra.runtime.triton import hide_unusable_triton
 
 # With Python's default of 700, garbage collection during imports adds half a second to startup.
@@ -97,6 +98,8 @@ def _as_expected_error(error: Exception) -> DecentraError | OSError | None:
         return DataError(_with_corrected_command(error))
     if isinstance(error, DecentraError):
         return error
+    if shared_memory_error := as_shared_memory_error(error):
+        return shared_memory_error
     if is_disk_full(error):
         path = getattr(error, "filename", None)
         disk = f"the disk containing {path}" if path else "the disk that this command writes to"

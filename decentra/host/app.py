@@ -24,6 +24,7 @@ from decentra.deltas.outer.optimizers import make_outer_optimizer
 from decentra.errors import PortTaken
 from decentra.host.alerts import WarningReporter
 from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
+from decentra.host.expected_peers import expect_uses
 from decentra.host.invitees import manage_invitees, saved_invitees
 from decentra.host.invites import Invitees, describe_participants, host_tokens, participant_warnings
 from decentra.host.presence import PresenceReporter
@@ -180,6 +181,8 @@ async def run_host(
         advertised = log.Advertised(addresses.endpoint.services)
         run_optional_task(stack, running.service.submit_command(advertised), events)
         tokens = host_tokens(options.invitees, running.service.coordinator.state)
+        if tokens[0].uses > 1 and running.service.manifest.is_sync:
+            expect_uses(run, tokens[0], is_from_host=True)
         invited = ParticipantCommand(
             tuple((token.name, token.id) for token in tokens if token.name)
         )

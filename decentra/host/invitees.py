@@ -12,6 +12,7 @@ from pathlib import Path
 
 from decentra.errors import Refused, RejectedPayload, Unreachable
 from decentra.host.admin_client import AdminClient
+from decentra.host.expected_peers import count_expected
 from decentra.protocol import log, participation, serialization, timing
 from decentra.protocol.auth.credentials import Token
 from decentra.runs.run_dir import RunDir
@@ -71,7 +72,10 @@ def saved_invitees(run: RunDir) -> dict[Path, log.Participant]:
 
 
 async def manage_invitees(run: RunDir, service: Service) -> None:
-    """Adds saved invitees as participants, and closes their invites on expiry, until cancelled."""
+    """Adds saved invitees as participants, and closes their invites on expiry, until cancelled.
+
+    It also keeps the number of peers that multi-use invites admit up to date.
+    """
     while True:
         for path, invitee in saved_invitees(run).items():
             await service.submit_command(invitee)
@@ -79,4 +83,7 @@ async def manage_invitees(run: RunDir, service: Service) -> None:
                 path.unlink()
         for invite in participation.expired_invites(service.coordinator.state, time.time()):
             await service.submit_command(log.InviteClosed(invite))
+        coordinator = service.coordinator
+        num_invited = count_expected(run, coordinator.state, time.time())
+        coordinator.progress_tracker.num_invited = num_invited
         await asyncio.sleep(timing.RETRY_S)

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 from decentra.config import Manifest
 from decentra.errors import ConfigError
+from decentra.host.expected_peers import is_head_count
 from decentra.ids import compute_digest
 from decentra.protocol import names, participation
 from decentra.protocol.auth.credentials import Token
@@ -87,11 +88,13 @@ def describe_participants(invited: Invitees, state: RunState, invitees: Sequence
 
     new_names = _new_names([*invited.names, *invitees], state)
     awaited = [participant.name for participant in participation.expected(state)] + new_names
-    num_expected = stop.peers or (0 if invited.names else DEFAULT_PEERS)
+    uses = invited.uses if is_head_count(invited.uses or 0, state.manifest) else None
+    num_expected = stop.peers or (0 if invited.names else uses or DEFAULT_PEERS)
     num_unnamed = num_expected - len(participation.eligible(state)) - len(new_names)
     if num_unnamed > 0 and not state.may_merge:
         trainers = "1 trainer" if num_unnamed == 1 else f"{num_unnamed} trainers"
-        awaited.append(f"{trainers} of any name (init --peers)")
+        option = "init --peers" if stop.peers or not uses else "--uses"
+        awaited.append(f"{trainers} of any name ({option})")
     participants = (
         ", ".join([*awaited, "and any other peer that joins"])
         if awaited

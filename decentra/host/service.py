@@ -20,6 +20,7 @@ from decentra.averaging.service import Service
 from decentra.averaging.tls import load_or_create_tls
 from decentra.config import Manifest
 from decentra.errors import ConfigError, ManifestMismatch, Refused
+from decentra.host.expected_peers import count_expected
 from decentra.ids import compute_digest
 from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.protocol.auth.credentials import (
@@ -115,6 +116,9 @@ async def averaging_service(
         )
         identity.check()
         await asyncio.to_thread(service.recover, asyncio.get_running_loop().time())
+        coordinator = service.coordinator
+        num_invited = count_expected(run, coordinator.state, time.time())
+        coordinator.progress_tracker.num_invited = num_invited
 
         evaluations = EvaluationLog(service.coordinator, Folder(run.host), events)
         await asyncio.to_thread(evaluations.load)

@@ -50,6 +50,7 @@ def generate_text(
     kind: PromptKind | None = None,
     system: str | None = None,
     adapter: str | None = None,
+    bits: int | None = None,
     report: Callable[[str], None] = lambda _message: None,
 ) -> Generation:
     """Generates text from a prompt, using the prompt format that the model was trained on.
@@ -66,6 +67,7 @@ def generate_text(
         kind: The prompt format, overriding the format saved in `folder`.
         system: The system prompt for the chat format.
         adapter: The library adapter to use instead of the adapter selected by the router.
+        bits: The bit width of the weights. Default: not quantized.
         report: A callback that receives informational messages for the user.
 
     Raises:
@@ -94,7 +96,7 @@ def generate_text(
     encoder = make_encoder(tokenizer, {}, folder, len(tokenizer))
     prompt_T = torch.tensor(encode_prompt(encoder, prompt_format, prompt, system))
 
-    model = load_for_inference(folder)
+    model = load_for_inference(folder, bits=bits)
     transformers.set_seed(seed)
     new_N = generate(model, prompt_T, num_tokens, temperature=temperature, top_k=top_k)
     text = _decode_continuation(tokenizer, prompt_T, new_N)

@@ -37,6 +37,7 @@ from decentra.ipc.messages import (
 )
 from decentra.ipc.shared_memory import allocate_memory, create_memory
 from decentra.protocol.auth.invite import is_invite
+from decentra.runtime.shared_memory import as_shared_memory_error
 from decentra.runtime.system import count_oom_kills
 
 DEFAULT_NAME = "peer"  # A placeholder for the name of the user or the machine.
@@ -340,7 +341,8 @@ def forward_errors(socket_fd: int) -> Iterator[None]:
     except (DecentraError, OSError) as error:
         exit_code = error.exit_code if isinstance(error, DecentraError) else ExitCode.FAILED
         is_training_error = isinstance(error, TrainingError)
-        ended = SidecarEnded(describe_error(error), exit_code, is_training_error=is_training_error)
+        reason = describe_error(as_shared_memory_error(error) or error)
+        ended = SidecarEnded(reason, exit_code, is_training_error=is_training_error)
         try:
             send_to_trainer(duplicate_fd, ended)
         except OSError:

@@ -7,7 +7,6 @@ model.
 """
 
 import re
-import warnings
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
@@ -17,6 +16,7 @@ import torch
 from torch import Tensor, nn
 lazy from transformers import PreTrainedConfig, PreTrainedModel
 
+from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE
 from decentra.models.checkpoints import ReadTensor, write_model
 from decentra.models.hf import transformers_internals
@@ -114,16 +114,17 @@ def read_tensor(model: nn.Module, name: str) -> Tensor:
 def _save_pretrained(model: PreTrainedModel, save_directory: str | Path, **_ignored: Any) -> None:
     """Saves the model as a standard Hugging Face checkpoint.
 
-    This function replaces `save_pretrained`, which would write the per-expert tensor names. Frozen
-    experts are saved at the reduced precision of their storage format. Use `decentra pull` to get
-    the exact weights.
+    This function replaces `save_pretrained`, which would write the per-expert tensor names.
+
+    Raises:
+        ConfigError: Some experts are frozen copies in fewer bits, so the checkpoint would silently
+            differ from the run's model.
     """
     matrices = named_projections(model).values()
-    if any(matrix.is_frozen and matrix.frozen_bits < 32 for matrix in matrices):
-        warnings.warn(
-            "other peers' experts are saved from their reduced-precision frozen copies; "
-            "use 'decentra pull' to get the full-precision model",
-            stacklevel=2,
+    if bits := [each.frozen_bits for each in matrices if each.is_frozen and each.frozen_bits < 32]:
+        raise ConfigError(
+            f"this peer has other peers' experts only in {min(bits)} bits, so it cannot save the "
+            "run's model. 'decentra pull INVITE FOLDER' exports it exactly"
         )
     folder = Path(save_directory)
     folder.mkdir(parents=True, exist_ok=True)

@@ -225,7 +225,7 @@ def _check_adapter(source: Source, copy: Path) -> None:
             if not all(tensors(name).float().isfinite().all() for name in tensors):
                 raise IntegrityError(f"{copy} has non-finite weights; retrain the adapter")
         make_eval_encoder(copy, {})
-        load_for_inference(copy)
+        load_for_inference(copy, may_quantize=True)  # only to see that it loads
     except (ConfigError, IntegrityError) as error:
         raise type(error)(str(error).replace(str(copy), source.name)) from None
     gc.collect()  # free the model, which has reference cycles

@@ -131,8 +131,8 @@ class Source:
     def load(self) -> Model:
         """Loads the model for inference. Raises the same errors as `load_for_inference`."""
         if self.base is None:
-            return load_for_inference(self.weights_folder())
-        return load_for_inference(self.folder, self.base.name)
+            return load_for_inference(self.weights_folder(), may_quantize=True)
+        return load_for_inference(self.folder, self.base.name, may_quantize=True)
 
 
 def open_base(model: str) -> Source:

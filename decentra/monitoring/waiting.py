@@ -83,7 +83,8 @@ class _HostPoller(AsyncExitStack):
         if status.state.is_over:
             return EndedRun(status, await reader.client.evaluations())
         self._events.emit("waiting", reason="waiting for the run to end")
-        for warning in build_status(status)["warnings"].values():
+        run_dir = self._source.root if isinstance(self._source, RunDir) else None
+        for warning in build_status(status, run_dir=run_dir)["warnings"].values():
             self._events.emit("waiting", reason=f"warning: {warning}")
         return None
 

@@ -9,9 +9,10 @@ Terms:
 import sys
 import tempfile
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from math import prod
 from pathlib import Path
 from typing import Any
@@ -330,21 +331,30 @@ def add_run_adapter(model: PreTrainedModel, manifest: Manifest, folder: Path) ->
 
 
 @activity.step("loading the model")
-def load_for_inference(source: Path | str, base: str | None = None) -> Model:
-    """Returns a model, or an adapter on its base model, in the highest precision that fits.
+def load_for_inference(
+    source: Path | str,
+    base: str | None = None,
+    *,
+    bits: int | None = None,
+    may_quantize: bool = False,
+) -> Model:
+    """Returns a model, or an adapter on its base model.
 
     Args:
         source: A folder, or `name@commit` on the Hub.
         base: Overrides the base model in the adapter's configuration.
+        bits: The bit width of the weights, or of an MoE's experts. Default: not quantized.
+        may_quantize: Whether to use the highest bit width that fits instead, with a warning.
 
     Raises:
         ConfigError: The model cannot be loaded, or does not fit in memory.
     """
     folder = Path(source)
+    load = partial(_load_fitting, bits=bits, may_quantize=may_quantize)
     if (folder / ADAPTER_CONFIG).is_file():
-        model = _load_adapted(folder, base or get_adapter_base(folder))
+        model = _load_adapted(folder, base or get_adapter_base(folder), load)
     else:
-        model = _load_fitting(source)
+        model = load(source)
     model.generation_config = load_generation_config(folder) or model.generation_config
     return model.eval()
 
@@ -362,13 +372,13 @@ def get_adapter_base(folder: Path) -> str:
     return f"{base}@{adapter.revision}" if adapter.revision else base
 
 
-def _load_adapted(folder: Path, base: str) -> Model:
+def _load_adapted(folder: Path, base: str, load: Callable[..., PreTrainedModel]) -> Model:
     adapter = load_adapter_config(folder)
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
 
     with adapter_view(folder, load_model_config(base)):  # validates before loading the base model
         # `add_adapters` supports only one rank for all layers.
-        model = _load_fitting(base, adapts_experts=adapts_experts and not adapter.rank_pattern)
+        model = load(base, adapts_experts=adapts_experts and not adapter.rank_pattern)
     if adapts_experts and named_projections(model):  # the base experts have fewer than 32 bits
         add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
         load_adapter(model, adapter, folder)
@@ -378,7 +388,9 @@ def _load_adapted(folder: Path, base: str) -> Model:
     return peft_model.merge_and_unload() if adapts_experts else peft_model
 
 
-def _load_fitting(source: Path | str, *, adapts_experts: bool = False) -> PreTrainedModel:
+def _load_fitting(
+    source: Path | str, *, bits: int | None, may_quantize: bool, adapts_experts: bool = False
+) -> PreTrainedModel:
     meta_model = build_meta_model(load_model_config(source))
     if Path(source).is_dir():  # do not misreport a wrong config.json as too little memory
         with TensorFiles(Path(source)) as weights:
@@ -388,17 +400,17 @@ def _load_fitting(source: Path | str, *, adapts_experts: bool = False) -> PreTra
     machine = read_machine()
     for problem in machine.problems:
         warnings.warn(problem, stacklevel=2)
-    plan = plan_inference(machine, size)
+    plan = plan_inference(machine, size, bits, may_quantize=may_quantize)
     if machine.accelerators and plan.device == "cpu":
         warnings.warn(
             "the model does not fit in GPU memory, so it runs on the CPU, which is many times "
-            "slower. CPU offloading is only supported for training",
+            "slower. With fewer --bits, it may fit",
             stacklevel=2,
         )
     _choose_attention(plan.precision)
     dtype = DTYPES[plan.precision]
     is_packed = plan.bits < 8 * dtype.itemsize or plan.is_on_disk
-    if is_packed and not size.possible_bits:
+    if is_packed and may_quantize and not size.possible_bits:
         warnings.warn(f"to fit in memory, the model is loaded in {plan.bits} bits", stacklevel=2)
     folder = Path(tempfile.gettempdir()) if plan.is_on_disk else None
     # PEFT adds an adapter to the weights of fused experts, where 16 bits would round it away.

@@ -186,9 +186,12 @@ class TrainerLogRenderer:
     def __init__(self) -> None:
         # Suppress the first "service-connected" message, which only matters after an outage.
         self._last_messages = {"service": EVENTS["service-connected"].trainer}
+        self._drop_repeated_failure = RepeatFilter()
 
     def __call__(self, _logger: object, _level: str, fields: Mapping[str, Any]) -> str:
         event = str(fields["event"])
+        if event == "operation-failed":  # several operations may fail in turn, for the same cause
+            self._drop_repeated_failure(_logger, _level, dict(fields))
         message = get_event_kind(event).trainer.format(reason=_describe_reason(fields))
         topic = "service" if event in ("service-away", "service-connected") else event
         is_repeat = self._last_messages.get(topic) == message and event != "rolled-back"

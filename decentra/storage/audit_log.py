@@ -34,6 +34,7 @@ class AuditLog:
         self._folder = Folder(root / AUDIT_DIR)
         self.path = self._folder.root / AUDIT_FILE
         self._unwritten = bytearray()
+        self._is_repaired = False
 
     def write(self, record: Mapping[str, Any], *, may_defer: bool = False) -> None:
         """Appends a record, after any that were deferred.
@@ -55,6 +56,9 @@ class AuditLog:
         self._unwritten.clear()
 
     def _append(self, lines: bytearray) -> None:
+        if not self._is_repaired:
+            self._drop_torn_line()
+            self._is_repaired = True
         num_bytes = self.path.stat().st_size if self.path.exists() else 0
         if num_bytes >= MAX_FILE_BYTES:
             self._archive()
@@ -65,6 +69,11 @@ class AuditLog:
             with suppress(OSError):
                 os.truncate(self.path, num_bytes)  # a full disk may have taken part of a line
             raise
+
+    def _drop_torn_line(self) -> None:
+        """Removes the end of a line that a power failure cut off, at which readers would stop."""
+        if content := self._folder.read(AUDIT_FILE):
+            os.truncate(self.path, content.rfind(b"\n") + 1)
 
     def _archive(self) -> None:
         archives = sorted(self._folder.root.glob(f"sent-{'[0-9]' * 8}.jsonl.gz"))

@@ -5,7 +5,9 @@ from typing import Literal, get_args
 
 from decentra.errors import ConfigError
 
-Allowance = Literal["any_order", "different_layers", "unshared_changes", "weight_copies"]
+Allowance = Literal[
+    "any_order", "different_layers", "different_tokenizer", "unshared_changes", "weight_copies"
+]
 
 
 def parse_allowances(allow: Allowance | Collection[Allowance]) -> frozenset[Allowance]:

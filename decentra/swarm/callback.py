@@ -62,6 +62,9 @@ class SwarmCallback(TrainerCallback):
     weights, the final weights and a synchronous run's candidates for the result. It adds none if
     `metric_for_best_model` is set too.
 
+    The trainer's `processing_class` must have the vocabulary and the chat template of the run's
+    tokenizer, if the run has one.
+
     Each peer shuffles its data differently, because `Swarm.seed` is added to the sampler's seed. To
     keep the order that the trainer has outside a run, set the training argument `data_seed`.
 
@@ -122,7 +125,7 @@ class SwarmCallback(TrainerCallback):
             self.swarm.leave()  # Ctrl-C interrupted an earlier `train()`
         num_rows = get_length(getattr(kwargs["train_dataloader"], "dataset", None))
         options: dict[str, Any] = {"total_steps": state.max_steps, "num_rows": num_rows}
-        options |= self._options
+        options |= {"tokenizer": kwargs.get("processing_class"), **self._options}
         self.swarm = TrainerSwarm(self._invite, kwargs["model"], kwargs["optimizer"], **options)
         if self._stop_reason:
             self.swarm.stop(self._stop_reason)

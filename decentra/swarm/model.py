@@ -24,6 +24,7 @@ from decentra.ipc.model_check import ModelDescription, describe_tensors
 from decentra.models.sharing.layer_settings import describe_differences, get_layer_settings
 from decentra.models.sharing.roles import Roles
 from decentra.models.sharing.shared import SharedModel
+from decentra.models.sharing.tokenizer_settings import describe_tokenizer_difference
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.allowances import Allowance, format_allow_argument
 from decentra.swarm.tensors import RunTensors
@@ -61,6 +62,7 @@ class TrainerModel(SharedModel):
         self.writes = WriteDetector({})
         watched_tensors = {} if "weight_copies" in allowed else roles.shared
         self.copies = WeightCopyDetector(watched_tensors, [*optimizers, *wrappers])
+        self.tokenizer_settings: Mapping[str, str] = {}  # a `Trainer` sets them
         self._allowed = allowed
         self._roles = roles
         self._is_private = is_private
@@ -103,6 +105,8 @@ class TrainerModel(SharedModel):
         if "different_layers" not in self._allowed:
             self._check_layers(layout)
             self._tensors.check_unsaved_buffers()
+        if "different_tokenizer" not in self._allowed:
+            self._check_tokenizer(layout)
         if ranks.is_first:
             self._tensors.report_buffers()
         self._tensors.compare_stored(ranks)
@@ -140,6 +144,16 @@ class TrainerModel(SharedModel):
     def end_evaluation(self, fragments: Collection[FragmentId], ranks: Ranks) -> None:
         """Swaps the local weights back in, without checking for writes during the evaluation."""
         self._transfer_all(dict.fromkeys(fragments, "swap"), ranks)
+
+    def _check_tokenizer(self, layout: Layout) -> None:
+        if difference := describe_tokenizer_difference(
+            self.tokenizer_settings, layout.model_settings
+        ):
+            raise ConfigError(
+                f"{difference}. The peers would train the same weights on different tokens. "
+                "'decentra pull' saves the run's tokenizer with its model. If the difference is "
+                'intended, use SwarmCallback(..., allow=["different_tokenizer"])'
+            )
 
     def _check_layers(self, layout: Layout) -> None:
         personal = [entry.tensor for entry in self.tensors.roles.personal.values()]

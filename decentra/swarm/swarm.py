@@ -36,6 +36,7 @@ from decentra.swarm.counting import StepCounter
 from decentra.swarm.evaluation import HeldOutLosses
 from decentra.swarm.hooks import hidden_hooks
 from decentra.swarm.loop_checks import MISSING_TOTAL, NO_BATCHES_HINT, LoopChecks
+from decentra.swarm.main_guard import check_main_guard
 from decentra.swarm.metrics import PeerMetrics
 from decentra.swarm.model import TrainerModel
 from decentra.swarm.optimizers import call_after_steps, unwrap_optimizer
@@ -114,6 +115,7 @@ class Swarm:
               example after a restart or a rollback.
             - "different_layers": Layer settings and non-persistent buffers may differ from the
               organiser's.
+            - "different_tokenizer": The tokenizer of a `Trainer` may differ from the run's.
             - "unshared_changes": Training may change tensors that are neither shared nor personal.
             - "weight_copies": The optimizer may keep its own copy of the weights.
         sidecar: The sidecar's state directory, network and logging options, for example
@@ -138,6 +140,7 @@ class Swarm:
         allow: Allowance | Collection[Allowance] = (),
         sidecar: SidecarOptions | None = None,
     ) -> None:
+        check_main_guard()
         allowed = parse_allowances(allow)
         if total_steps is not None and not 1 <= total_steps < math.inf:
             raise ConfigError(
@@ -245,11 +248,13 @@ class Swarm:
                 If set, each peer trains only a subset of the experts.
             settings: Additional settings, nested like the tables of run.toml. For example,
                 `{"outer": {"optimizer": "nesterov"}}` selects DiLoCo's outer optimizer.
-            tokenizer: A transformers tokenizer, which `decentra pull` saves with the model.
+            tokenizer: A transformers tokenizer, which `decentra pull` saves with the model. A
+                `Trainer` with another vocabulary or chat template cannot join.
 
         Raises:
             ConfigError: The model cannot be shared, or a setting is invalid.
         """
+        check_main_guard()
         if any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded: create the run before you call fully_shard")
         if not isinstance(settings or {}, Mapping):
@@ -267,6 +272,7 @@ class Swarm:
             inner_steps=inner_steps,
             settings=merge_settings(options, settings or {}),
             files=collect_model_files(model, tokenizer),
+            tokenizer=tokenizer,
         )
 
     # State.

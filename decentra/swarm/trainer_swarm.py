@@ -11,6 +11,7 @@ from typing import Any
 from decentra.config.prompt_format import PromptFormat
 from decentra.errors import DecentraError
 from decentra.ipc.messages import StepReport
+from decentra.models.sharing.tokenizer_settings import get_tokenizer_settings
 from decentra.monitoring.progress_bar import format_bar
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.shards import ShardCursor
@@ -37,6 +38,7 @@ class TrainerSwarm(Swarm):
         max_held_experts: The maximum number of experts that this peer trains, including any that it
             takes over from other peers. Default: no limit.
         routed_tokens: Counts the tokens of each expert. Default: all tokens count for every expert.
+        tokenizer: The trainer's tokenizer or processor, which has to match the run's tokenizer.
         **options: Keyword arguments for `Swarm`.
 
     Attributes:
@@ -54,6 +56,7 @@ class TrainerSwarm(Swarm):
         wait_for_others: bool = True,
         max_held_experts: int | None = None,
         routed_tokens: RoutedTokens | None = None,
+        tokenizer: Any = None,
         **options: Any,
     ) -> None:
         super().__init__(*args, **options)
@@ -66,6 +69,7 @@ class TrainerSwarm(Swarm):
         self._plan.waits_for_others = wait_for_others
         self._max_held_experts = max_held_experts
         self._routed_tokens = routed_tokens
+        self._model.tokenizer_settings = get_tokenizer_settings(tokenizer)
 
     @property
     def has_last_weights(self) -> bool:

@@ -89,7 +89,7 @@ class RecipeSwarmCallback(SwarmCallback):
         earlier_sets: Mapping[str, Any],
         **options: Any,
     ) -> None:
-        super().__init__(run.invite, **options)
+        super().__init__(run.invite, tokenizer=None, **options)  # the rows have the run's tokens
         manifest = run.manifest
         held_out: Any = trainer.eval_dataset
         self._trainer = trainer

@@ -2,6 +2,9 @@
 
 import asyncio
 
+import pytest
+
+from decentra.errors import Unreachable
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
 from tests.sim.small_run import ANNA, BEN
@@ -31,6 +34,28 @@ def test_a_full_disk_is_announced_once_and_so_is_its_end() -> None:
         assert len(notices()) == 2
         assert "has free space again" in notices()[1]
         await world.until_rounds(2, 30)
+        check_all(world)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("kind", "argument"), [("stop", "enough"), ("revoke", BEN)])
+@pytest.mark.parametrize("full_for_s", [0, 30])
+def test_a_command_that_fails_on_a_full_disk_has_no_effect(kind, argument, full_for_s) -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN)
+        world.log_store.is_full = True
+        await asyncio.sleep(full_for_s)  # by then, a commit is waiting for the disk
+        with pytest.raises(Unreachable, match="try again"):
+            await world.order(kind, argument)
+        world.log_store.is_full = False
+        await world.until_rounds(2, 120)
+        state = world.coordinator.state
+        assert not state.is_stopping
+        assert not state.revoked
+
+        await world.order(kind, argument)
+        assert state.is_stopping or state.revoked
         check_all(world)
 
     run(scenario())

@@ -48,6 +48,8 @@ class InProcessSwarm(TrainerSwarm):
         self._session.channel.launch = self._launch
 
     def make_evaluation_due(self) -> None:
+        """Lets the next `evaluate` call ask for the newest weights, and only for those."""
+        self.evaluations.has_tried_initial = True
         self.evaluations.schedule.next_at = 0.0
         self._session.metrics = {"rounds": 1.0}
 

@@ -21,6 +21,7 @@ from decentra.cli.app import (
     parse_columns,
     parse_sft_arguments,
 )
+from decentra.cli.models.generate import InferenceBitsOpt
 from decentra.cli.output import print_json, print_note
 from decentra.data.files import check_locations
 from decentra.errors import ConfigError, without_escapes
@@ -84,6 +85,7 @@ def evaluate(
         list[str] | None,
         typer.Option(help="preprocessing option, such as max_length=4096; default: as in training"),
     ] = None,
+    bits: InferenceBitsOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
     """Compare models with their base model on loss and exact match, and show sample answers.
@@ -123,6 +125,7 @@ def evaluate(
             columns=column_map,
             arguments=arguments,
             num_examples=None if chrf or answers_file else examples,
+            bits=None if bits is None else int(bits),
         )
     pooled = Comparison.concatenate(list(results.values()))
     if answers_file is not None:

@@ -14,6 +14,14 @@ from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError, without_escapes
 from decentra.runtime import activity
 
+InferenceBitsOpt = Annotated[
+    Literal["32", "16", "8", "4"] | None,
+    typer.Option(
+        help="precision of the weights, for a model that does not fit otherwise; 8 is only for "
+        "experts; default: 16 on a GPU, 32 on a CPU"
+    ),
+]
+
 
 @app.command()
 @activity.announce("loading the model")
@@ -52,6 +60,7 @@ def generate(
         typer.Option(min=1, help="sample only from the k most likely tokens"),
     ] = 40,
     seed: Annotated[int, typer.Option(help="random seed for sampling")] = 0,
+    bits: InferenceBitsOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
     """Generate an answer or a text continuation, using the prompt format from training.
@@ -75,6 +84,7 @@ def generate(
             kind=kind,
             system=system,
             adapter=adapter,
+            bits=None if bits is None else int(bits),
             report=print_note,
         )
     if as_json:

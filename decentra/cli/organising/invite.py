@@ -18,6 +18,7 @@ from decentra.errors import ConfigError
 from decentra.runtime.system import shell_command
 from decentra.runtime.units import pluralise
 lazy from decentra.host.admin_client import AdminClient
+lazy from decentra.host.expected_peers import expect_uses
 lazy from decentra.host.invitees import register_invitees
 lazy from decentra.host.invites import TRUSTED_IGNORED_WARNING, Invitees, parse_names
 lazy from decentra.protocol.auth.credentials import Token
@@ -129,6 +130,8 @@ def invite(
         print_note(TRUSTED_IGNORED_WARNING)
     if manifest.is_sync and names and role in (None, "trainer"):
         _register_invitees(run_dir, tokens, service)
+    if manifest.is_sync and (uses or 1) > 1 and role in (None, "trainer"):
+        expect_uses(RunDir(run_dir), tokens[0])
     _print_invites(run_dir, invites, days, as_json=as_json)
 
 

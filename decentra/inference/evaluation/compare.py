@@ -133,6 +133,7 @@ def compare(
     columns: ColumnMap | None = None,
     arguments: Mapping[str, Any] = {},
     num_examples: int | None = 0,
+    bits: int | None = None,
 ) -> dict[str, Comparison]:
     """Evaluates models on the target tokens of each dataset. Each model is loaded once.
 
@@ -148,6 +149,7 @@ def compare(
         arguments: Overrides for the `trl.SFTConfig` arguments listed in `ROW_ARGUMENTS`. The
             defaults are the values used in training.
         num_examples: The number of evenly spaced rows to generate answers for, or None for all.
+        bits: The bit width of all models' weights. Default: not quantized.
 
     Returns:
         The results by data location.
@@ -193,7 +195,7 @@ def compare(
         to_load = dict.fromkeys(folder for group in all_groups for folder in group.folders)
         for number, folder in enumerate(to_load, start=1):
             gc.collect()  # free the previous model, which has reference cycles
-            _evaluate(folder, all_groups, f"scoring model {number} of {len(to_load)}")
+            _evaluate(folder, all_groups, f"scoring model {number} of {len(to_load)}", bits)
 
     results = {}
     for location, (groups, report, num_routed) in datasets.items():
@@ -240,8 +242,8 @@ def _choose_examples(groups: Sequence[_Group], num_examples: int | None) -> None
         ]
 
 
-def _evaluate(folder: Path, groups: Sequence[_Group], label: str) -> None:
-    model = load_for_inference(folder)
+def _evaluate(folder: Path, groups: Sequence[_Group], label: str, bits: int | None) -> None:
+    model = load_for_inference(folder, bits=bits)
     for group in groups:
         if folder in group.folders:
             group.scores[folder] = score_rows(model, group.rows, label)

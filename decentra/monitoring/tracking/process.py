@@ -8,10 +8,11 @@ import json
 import re
 import select
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
+from decentra.ids import compute_digest
 from decentra.monitoring.metrics import run_curves
 from decentra.monitoring.tracking.backends import Backend, open_backend
 from decentra.monitoring.tracking.supervisor import Tracker
@@ -23,6 +24,7 @@ from decentra.storage.files import Folder
 
 POLL_S = 10.0
 LOGGED_FILE = "logged.json"
+SUFFIX_CHARS = 6
 # Peers choose their names and those of their metrics. MLflow rejects most punctuation.
 _PUNCTUATION = re.compile(r"[^\w-]")
 
@@ -63,11 +65,19 @@ class CurveLogger:
 
 def _latest_points(evaluations: Sequence[PeerEvaluation]) -> set[Point]:
     """Returns the newest value of each curve in each round."""
+    curves = {
+        (metric, peer): curve
+        for metric, peer_curves in run_curves(evaluations).items()
+        for peer, curve in peer_curves.items()
+    }
+    names = {key: "/".join(_PUNCTUATION.sub("_", part) or "_" for part in key) for key in curves}
+    counts = Counter(names.values())
     points: set[Point] = set()
-    for metric, curves in run_curves(evaluations).items():
-        for peer, curve in curves.items():
-            name = "/".join(_PUNCTUATION.sub("_", part) or "_" for part in (metric, peer))
-            points |= {(number, name, value) for number, value in dict(curve).items()}
+    for key, curve in curves.items():
+        name = names[key]
+        if counts[name] > 1 and name != "/".join(key):  # as for "reward.mean" and "reward/mean"
+            name += f"-{compute_digest(json.dumps(key).encode())[:SUFFIX_CHARS]}"
+        points |= {(number, name, value) for number, value in dict(curve).items()}
     return points
 
 

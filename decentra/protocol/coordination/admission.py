@@ -196,8 +196,8 @@ def _check_invite_capacity(state: RunState, applicant: Applicant) -> None:
     if invite in state.closed_invites:
         raise Refused("the organiser has closed this invite; ask for a new one")
     if state.invite_uses[invite] >= max_uses:
-        users = [member.name for member in state.members.values() if member.has_used(invite)]
-        hint = f" {_replace_hint(users[0])}" if len(users) == 1 else ""
+        users = [member for member in state.members.values() if member.has_used(invite)]
+        hint = _replace_hint(state, users[0]) if len(users) == 1 else ""
         raise Refused(
             f"this invite is used up ({max_uses} of {max_uses} peers); ask for a new one.{hint}"
         )
@@ -217,15 +217,19 @@ def _check_not_duplicate(membership: Membership, applicant: Applicant) -> None:
     if applicant.is_named or is_missed:
         hint = "an invite for another name" if applicant.is_named else "another --name"
         raise Refused(
-            f"the run already has a peer named {existing.name}, so a new peer needs {hint}. "
-            f"{_replace_hint(existing.name)}"
+            f"the run already has a peer named {existing.name}, so a new peer needs {hint}."
+            f"{_replace_hint(state, existing)}"
         )
 
 
-def _replace_hint(name: str) -> str:
+def _replace_hint(state: RunState, member: log.Member) -> str:
+    """Returns a sentence to append, which is empty if it would invite a revoked peer again."""
+    if member.peer in state.revoked:
+        return ""
+    name = member.name
     command = shlex.join(["decentra", "invite", "RUN_DIR", "--replace", name])
     return (
-        f"If you are {name} and have lost your state directory, ask the organiser for an invite "
+        f" If you are {name} and have lost your state directory, ask the organiser for an invite "
         f"that restores your membership: {command}"
     )
 

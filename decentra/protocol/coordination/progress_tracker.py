@@ -33,9 +33,15 @@ class ProgressTracker:
     """Manages the startup and round barriers, and estimates the remaining time.
 
     All `now` arguments are in seconds on the same monotonic clock.
+
+    Attributes:
+        membership: The run's peers and their liveness.
+        num_invited: The number of trainers that a synchronous run's invites admit, if one of them
+            is a multi-use invite. Round 1 waits for that many, unless `stop.peers` is set.
     """
 
     membership: Membership
+    num_invited: int = 0
     _round: int | None = None
     _opened_at: float | None = None  # round start time; None until the first trainer connects
     _majority_since: float = math.inf
@@ -130,7 +136,7 @@ class ProgressTracker:
                 if participant.data_size or participant.is_excused
             ]
             num_known = len(eligible if counts_invitees else accounted)
-        return max(0, (state.manifest.stop.peers or DEFAULT_PEERS) - num_known)
+        return max(0, (state.manifest.stop.peers or self.num_invited or DEFAULT_PEERS) - num_known)
 
     def _awaited(self) -> list[log.Participant]:
         return participation.awaited(self.state, self._delivered())

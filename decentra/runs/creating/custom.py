@@ -45,6 +45,7 @@ from decentra.models.sharing.roles import (
     unsaved_buffers,
 )
 from decentra.models.sharing.stored import hash_tensor
+from decentra.models.sharing.tokenizer_settings import get_tokenizer_settings
 from decentra.runs.creating import defaults
 from decentra.runs.creating.initial_checkpoint import InitialWeights, write_run
 from decentra.runs.creating.run_toml import parse_early_manifest, read_settings, with_mode
@@ -57,6 +58,7 @@ def create_custom_run(
     model: nn.Module,
     *,
     files: Mapping[str, bytes | Path],
+    tokenizer: object = None,
     parameters: Iterable[Tensor] | None = None,
     personal: Personal = (),
     experts: str | None = None,
@@ -69,6 +71,7 @@ def create_custom_run(
         folder: The run's folder.
         model: The model to train.
         files: The files that peers download with the model, keyed by file name.
+        tokenizer: The tokenizer among those files, with which each `Trainer`'s is compared.
         parameters: The parameters that peers share. Defaults to all that require a gradient.
         personal: The tensors that stay local to each peer. See `assign_roles`.
         experts: The name of the modules that contain the experts of an MoE model.
@@ -95,7 +98,8 @@ def create_custom_run(
         frozen_samples=frozen_samples(model, mutable_tensors),
         others=others,
         model_settings=extract_model_settings(model, left_out)
-        | get_layer_settings(model, left_out),
+        | get_layer_settings(model, left_out)
+        | get_tokenizer_settings(tokenizer),
         unshared=_list_unshared(model, roles, others),
     )
     num_trained = sum(prod(entry.shape) for entry in roles.parameters.values())

@@ -28,6 +28,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Literal
 
 lazy from peft import LoraConfig
@@ -49,6 +50,7 @@ from decentra.hub.sanitiser import (
     EXPORTED_TENSORS_FILE,
     HELD_OUT_FILE,
     PARENTS_FILE,
+    is_tokenizer_file,
 )
 from decentra.ids import DENSE
 from decentra.models.adapters import build_adapted_meta_model, make_lora_config
@@ -62,9 +64,11 @@ from decentra.models.hf.checkpoint_format import describe_format
 from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.hf.row_arguments import read_row_arguments
 from decentra.models.hf.saved_tensors import list_saved_tensors
+from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.models.optimizer import count_muon_flops
 from decentra.models.scratch import build_model
 from decentra.models.sharing.tensors import shared_tensors
+from decentra.models.sharing.tokenizer_settings import NO_TEMPLATE, get_tokenizer_settings
 from decentra.models.size import find_unsplittable_reason, measure_model_size
 from decentra.runs.chats import CHAT_HINTS, check_allows_chats
 from decentra.runs.creating import defaults, scaling
@@ -313,6 +317,9 @@ def create_run(
             files[HELD_OUT_FILE] = held_out_file = read_held_out_file(draft.dataset)
             if any(row.is_chat for row in decode_held_out(held_out_file)):
                 check_allows_chats(draft)
+        weights = replace(
+            weights, model_settings={**weights.model_settings, **_describe_tokenizer(files)}
+        )
         return write_run(run, draft, weights, size, files, given_settings)
 
 
@@ -335,6 +342,18 @@ def _with_recorded_arguments(
     options = " ".join(f"--sft {key}={json.dumps(value)}" for key, value in inherited.items())
     activity.print_line(f"as in the previous version, the run uses {options}")
     return merge_settings({"sft": inherited}, settings)
+
+
+def _describe_tokenizer(files: Mapping[str, bytes | Path]) -> dict[str, str]:
+    """Returns the settings with which the tokenizer of a peer's own `Trainer` is compared."""
+    with TemporaryDirectory(prefix="decentra-") as folder:
+        for name, content in files.items():
+            if isinstance(content, bytes) and (is_tokenizer_file(name) or name == CONFIG_FILE):
+                Path(folder, name).parent.mkdir(exist_ok=True)
+                Path(folder, name).write_bytes(content)
+        settings = get_tokenizer_settings(load_tokenizer(Path(folder)))
+    # Without a template, peers fall back to a plain one.
+    return {key: value for key, value in settings.items() if value != NO_TEMPLATE}
 
 
 def _chat_settings(initial: InitialModel, meta_model: PreTrainedModel) -> Settings:

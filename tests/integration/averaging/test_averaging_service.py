@@ -302,10 +302,8 @@ def test_a_peer_that_is_revoked_while_it_connects_gets_nothing(tmp_path: Path) -
     async def scenario() -> None:
         async with serving(tmp_path) as service:
             await join(service, ANNA)
-            connecting = connect(service, ANNA)
-            mailbox, _ = await asyncio.gather(connecting, service.command("revoke", ANNA))
-            assert await mailbox.get() == []
-            assert "revoked" in mailbox.reason
+            with pytest.raises(Revoked):
+                await asyncio.gather(connect(service, ANNA), service.command("revoke", ANNA))
 
     run(scenario())
 

@@ -192,16 +192,29 @@ async def test_a_trainer_evaluates_the_runs_weights_and_goes_on_with_its_own(
         await pair.proxy.evaluation_requested.wait()
         await pair.show(7.0)
         await measuring
-        assert pair.loop.evaluations.loss == pair.loop.evaluations.initial_loss == 7.0
+        assert pair.loop.evaluations.loss == 7.0
         assert model.weight.item() == 1.0
 
         snapshot = await pair.snapshot()
         assert snapshot.live_N.item() == 1.25, "the update is applied afterwards"
-        assert pair.proxy.totals.held_out_losses == (7.0, 7.0)
+        assert pair.proxy.totals.held_out_losses == (7.0, None), "these are no initial weights"
         assert (
             pair.loop.evaluations.curve == [(pair.proxy.totals.held_out_round, 7.0)] == [(3, 7.0)]
         )
         await in_thread(pair.loop.evaluate, lambda: pytest.fail("it evaluates again at once"))
+
+
+@in_event_loop
+async def test_the_first_evaluation_is_of_the_initial_weights(tmp_path: Path) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        measuring = in_thread(pair.loop.evaluate, model.weight.item)
+        await pair.proxy.evaluation_requested.wait()
+        assert pair.proxy.wants_initial_weights
+        await pair.show(7.0)
+        await measuring
+        assert (pair.loop.evaluations.initial_loss, pair.loop.evaluations.loss) == (7.0, None)
+        assert model.weight.item() == 1.0
 
 
 @in_event_loop

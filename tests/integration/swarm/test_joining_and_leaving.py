@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from decentra.errors import ConfigError, ManifestMismatch
+from decentra.errors import ConfigError, DecentraError, ManifestMismatch
 from decentra.ipc import messages
 from decentra.ipc.messages import TrainerSchedule
 from decentra.models.sharing.roles import assign_roles
@@ -194,11 +194,11 @@ async def test_stop_ends_with_a_last_exchange_and_waits_for_nobody(tmp_path: Pat
 
 
 @in_event_loop
-async def test_finish_warns_if_the_sidecar_leaves_without_the_last_weights(tmp_path: Path) -> None:
+async def test_finish_raises_if_the_sidecar_leaves_without_the_last_weights(tmp_path: Path) -> None:
     model = one_weight()
     async with paired(model, layout_of(model, tmp_path)) as pair:
         await pair.proxy.stop(None, {"reason": "the host is offline"})
-        with pytest.warns(UserWarning, match="final global model was not loaded: the host is"):
+        with pytest.raises(DecentraError, match="offline; the final global model was not loaded"):
             await in_thread(pair.loop.finish)
 
 
@@ -230,7 +230,7 @@ async def test_finish_unfreezes_the_model_and_says_why_it_lacks_the_last_weights
         await pair.step_until(wait_until(lambda: pair.loop.is_over))
         assert not model.bias.requires_grad
 
-        with pytest.warns(UserWarning, match="the host is offline"):
+        with pytest.raises(DecentraError, match="the host is offline"):
             pair.loop.finish()
         assert model.bias.requires_grad
         pair.loop.finish()

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from torch import Tensor
 
 from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import build_layout
+from decentra.errors import ConfigError
 from decentra.ids import FragmentId, is_trained
 from decentra.models.building import build_empty
 from decentra.models.checkpoints import tensor_shapes
@@ -135,3 +137,12 @@ async def test_an_adopted_expert_starts_from_exact_weights_and_fresh_optimizer_s
         await peer.load([EXPERT_1])
         snapshot = await peer.pair.snapshot(EXPERT_1)
         assert torch.equal(snapshot.live_N, peer.run_weights[EXPERT_1])
+
+
+@pytest.mark.parametrize("bits", [16, 4])
+@in_event_loop
+async def test_rounded_copies_are_not_saved_as_the_runs_model(bits: int, tmp_path: Path) -> None:
+    async with owner_of_expert_0(bits) as peer:
+        with pytest.raises(ConfigError, match=f"only in {bits} bits.*decentra pull"):
+            peer.model.save_pretrained(tmp_path / "saved")
+        assert not (tmp_path / "saved").exists()

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from decentra.errors import ConfigError, IntegrityError, VersionMismatch
+from decentra.ids import compute_digest
 from decentra.models.ancestry.record import (
     MAX_RECORD_BYTES,
     MAX_VERSIONS,
@@ -14,6 +15,7 @@ from decentra.models.ancestry.record import (
     combine,
 )
 from decentra.models.ancestry.withdrawal import is_separable, plan_withdrawal
+from decentra.modular.retraining import plan_retraining
 from tests.support.digests import fake_digest
 
 BASE = Ancestry((Version(origin="base", digest=fake_digest("base"), is_complete=True),))
@@ -112,3 +114,36 @@ def test_a_later_release_may_add_keys_or_change_the_format() -> None:
 def test_no_record_is_written_that_could_not_be_read() -> None:
     with pytest.raises(ConfigError, match="ancestors"):
         Ancestry(BASE.versions * MAX_VERSIONS).check_capacity()
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ("राम", "रीमा", "unaffected"),
+        ("มา", "ม้า", "unaffected"),
+        ("Lan", "Ian", "unknown"),
+        ("José", "Jose", "unknown"),
+        ("Anna Berg", "anna-berg", "affected"),
+    ],
+)
+def test_different_names_are_never_one_person(first: str, second: str, expected: str) -> None:
+    ancestry = child(child(BASE, "v1", first), "v2", second)
+    withdrawal = plan_withdrawal(ancestry, [second])
+    assert withdrawal.findings[1].status == expected
+    assert withdrawal.remaining_peers == ([first] if expected == "unknown" else [])
+
+
+def test_a_name_that_an_earlier_release_concealed_is_still_found() -> None:
+    concealed = compute_digest(f"{fake_digest('v1')}:allce".encode())
+    ancestry = child(BASE, "v1", private_contributors=(concealed,))
+    assert statuses(ancestry, "Alice") == ["unaffected", "unknown"]
+
+
+def test_retraining_invites_no_revoked_peer(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    base = Ancestry((BASE.newest.model_copy(update={"hub": f"owner/base@{'a' * 40}"}),))
+    first = child(base, "v1", "anna", "ben", "mallory")
+    second = child(first, "v2", "anna", "mallory", revoked=("mallory",))
+    plan = plan_retraining(tmp_path / "v2", plan_withdrawal(second, ["ben"]))
+    assert any(command.endswith("--invite anna") for command in plan.commands)
+    assert not any("mallory" in command for command in plan.commands)

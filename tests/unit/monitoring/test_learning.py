@@ -20,6 +20,7 @@ from tests.unit.monitoring.evaluating_run import DENSE_RUN, EvaluatingRun
 from tests.unit.protocol.test_results import ANNA, BEN, close_round, score, sync_run, trained
 
 CUSTOM_RUN = DENSE_RUN.model_copy(update={"kind": RunKind.CUSTOM})
+OLD_CUSTOM_RUN = CUSTOM_RUN.model_copy(update={"format": 14})
 ROUNDS = (1, 5, 10, 15, 20, 25)
 FALLING = (4.4, 3.0, 2.5, 2.2, 2.1, 2.0)
 Curve = Sequence[float | None]  # None before the peer has joined
@@ -28,12 +29,16 @@ Curve = Sequence[float | None]  # None before the peer has joined
 def train(
     folder: Path, curve: Curve, manifest: Manifest = DENSE_RUN, others: Curve = FALLING
 ) -> EvaluatingRun:
-    """gus reports this curve. In a custom loop, a peer's first loss is its initial loss."""
+    """gus reports this curve. The custom loops cannot evaluate the initial weights.
+
+    In an old run, they report their first loss as the initial one.
+    """
     run = EvaluatingRun(folder, manifest)
     for index, number in enumerate(ROUNDS[: len(curve)]):
         run.advance_to(number)
         for name, losses in {"dora": others, "fred": others, "gus": curve}.items():
-            initial = next(filter(None, losses)) if manifest is CUSTOM_RUN else 4.5
+            initial = next(filter(None, losses)) if manifest is OLD_CUSTOM_RUN else 4.5
+            initial = None if manifest is CUSTOM_RUN else initial
             if losses[index] is not None:
                 run.report(name, number, losses[index], initial_loss=initial)
     return run
@@ -69,6 +74,8 @@ def test_every_screen_names_the_peer_whose_loss_has_risen(tmp_path: Path) -> Non
         pytest.param((0.1, 0.1, 0.11, 0.11), CUSTOM_RUN, False, id="learned in round 1"),
         pytest.param((None, None, 2.6, 2.7, 2.7, 2.7), CUSTOM_RUN, False, id="joined a plateau"),
         pytest.param((None, None, 2.6, 3.5, 4.0, 4.2), CUSTOM_RUN, True, id="joined and rose"),
+        pytest.param((4.4, 4.4, 4.4, 4.4), OLD_CUSTOM_RUN, True, id="flat in an old run"),
+        pytest.param((None, None, 2.6, 2.7, 2.7, 2.7), OLD_CUSTOM_RUN, False, id="an old plateau"),
     ],
 )
 def test_only_a_lasting_lack_of_gain_is_reported(
@@ -77,8 +84,8 @@ def test_only_a_lasting_lack_of_gain_is_reported(
     assert bool(warning_of(train(tmp_path, curve, manifest))) == is_reported
 
 
-def test_a_restart_does_not_erase_a_gain(tmp_path: Path) -> None:
-    run = train(tmp_path, (5.0, 4.0, 3.0), CUSTOM_RUN)
+def test_a_restart_of_an_old_peer_does_not_erase_a_gain(tmp_path: Path) -> None:
+    run = train(tmp_path, (5.0, 4.0, 3.0), OLD_CUSTOM_RUN)
     for number in (15, 20, 25):
         run.advance_to(number)
         run.report("gus", number, 3.0, initial_loss=3.0)

@@ -110,3 +110,14 @@ def test_a_crashing_tracker_is_restarted_and_a_hung_one_is_killed_at_the_end(
 
     assert bool(events.named("tracker-failed")) != is_hung
     assert not psutil.pid_exists(int(starts.read_text().split()[0]))
+
+
+def test_metrics_whose_names_differ_only_in_punctuation_keep_their_own_curves(tmp_path) -> None:
+    run = EvaluatingRun(tmp_path)
+    run.advance_to(1)
+    run.report("dora", 1, 2.0, logged=(("r.mean", 1.0), ("r/mean", 2.0), ("r_mean", 3.0)))
+    logged: dict[str, float] = {}
+    backend = Backend("first", lambda values, _number: logged.update(values), finish=lambda: None)
+    CurveLogger(backend, Folder(tmp_path / "tracker")).log_new(run.log.read())
+    assert sorted(value for name, value in logged.items() if name.startswith("r_")) == [1, 2, 3]
+    assert logged["r_mean/dora"] == 3

@@ -115,3 +115,16 @@ def test_a_member_cannot_use_up_the_invite_of_another_name() -> None:
     with pytest.raises(Refused, match="for ben, but this state directory belongs to anna"):
         join(coordinator, ANNA, bens)
     join(coordinator, BEN, bens)
+
+
+def test_no_refusal_suggests_to_invite_a_revoked_peer_again() -> None:
+    coordinator, _ = started(manifest())
+    join(coordinator, ANNA, PERSONAL)
+    second = Token(uses=1, expires_at_s=0, name="anna", max_experts=16)
+    with pytest.raises(Refused, match="--replace anna"):
+        join(coordinator, BEN, second)
+
+    coordinator.command(log.Revocation(ANNA, "out"), 0.0)
+    with pytest.raises(Refused, match="already has a peer named anna") as refusal:
+        join(coordinator, BEN, second)
+    assert "--replace" not in str(refusal.value)

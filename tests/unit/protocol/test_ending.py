@@ -104,3 +104,32 @@ def test_a_run_ends_only_when_the_host_has_the_last_weights() -> None:
     coordinator.commit(1.0)
     assert not coordinator.state.is_over
     assert is_over_at(coordinator, 1.0)
+
+
+OWES_LOSS = Heartbeat(1, Counters(), is_done=True, owes_evaluation=True)
+
+
+def test_a_run_waits_for_the_loss_of_its_final_weights_and_merges_nothing_more() -> None:
+    coordinator, _ = started(manifest(), ANNA, BEN)
+    coordinator.command(log.Stopping("enough"), 0.0)
+    coordinator.handle(ANNA, OWES_LOSS, 0.0)
+    assert not is_over_at(coordinator, 1.0)
+    assert not coordinator.views.clock.final_weights, "ben may still send a delta"
+
+    coordinator.handle(BEN, DONE, 1.0)
+    assert not is_over_at(coordinator, 1.0)
+    final_weights = coordinator.views.clock.final_weights
+    merge(coordinator, 1, BEN, now=2.0)
+    assert coordinator.state.weights == final_weights
+
+    coordinator.handle(ANNA, DONE, 2.0)
+    assert is_over_at(coordinator, 2.0)
+
+
+def test_a_trainer_that_never_evaluates_delays_the_end_only_by_the_grace_period() -> None:
+    coordinator, _ = started(manifest(lease_s=20), ANNA, BEN)
+    coordinator.command(log.Stopping("enough"), 0.0)
+    for now, is_over in ((0.0, False), (GRACE_S - 1, False), (GRACE_S, True)):
+        coordinator.handle(ANNA, OWES_LOSS, now)
+        coordinator.handle(BEN, DONE, now)
+        assert is_over_at(coordinator, now) == is_over

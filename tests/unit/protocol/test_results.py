@@ -447,7 +447,7 @@ def test_the_hosts_records_keep_the_first_results_where_the_log_does_not() -> No
         for number, loss, initial, num_rows in [(1, 1.8, 2, 60), (2, 1.6, 2, 60), (3, 2.8, 3, 90)]
     ]
     first = ("anna (round 2)", "2.000", "1.600")
-    assert [row[:3] for row in async_record(state, records, 3).table[1:]] == [
+    assert [row[:3] for row in async_record(state, records, 3, "").table[1:]] == [
         ("anna", "3.000", "2.800"),
         first,
     ]

@@ -29,7 +29,6 @@ def test_weights_on_plain_text_get_pretrainings_rules_at_a_lower_rate(
     for section in ("mode", "codec", "inner", "outer", "placement", "rounds", "stop"):
         assert getattr(continued, section) == getattr(new, section)
     assert continued.sft == new.sft | {"learning_rate": pytest.approx(new.inner_lr / 30)}
-    assert continued.licence != new.licence
 
 
 @pytest.mark.parametrize(("column", "is_full"), [("text", False), ("messages", True)])

@@ -216,6 +216,8 @@ def test_the_host_says_whom_it_awaits_and_what_does_not_fit() -> None:
     guests = Invitees(("anna", "ben"))
     assert "in 4 rounds" in describe_budget(RULES)
     assert "2 trainers of any name" in describe_participants(Invitees(), RunState(RULES))
+    assert "3 trainers of any name" in describe_participants(Invitees(uses=3), RunState(RULES))
+    assert "2 trainers of any name" in describe_participants(Invitees(uses=500), RunState(RULES))
     assert "anna, ben, and any other peer" in describe_participants(guests, RunState(RULES))
     assert not participant_warnings(guests, RunState(RULES))
     assert not describe_participants(guests, RunState(manifest()))

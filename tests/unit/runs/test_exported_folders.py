@@ -433,7 +433,9 @@ def test_an_adapter_for_experts_is_not_merged_into_16_bits_for_inference(
     state = random_state(run, scale=1e-4)
     expected = logits(model_of_peer(run, state))
     change = expected - logits(load_model(base))
-    monkeypatch.setattr(loading, "plan_inference", lambda *_: InferencePlan("cpu", "bf16", 16))
+    monkeypatch.setattr(
+        loading, "plan_inference", lambda *_, **__: InferencePlan("cpu", "bf16", 16)
+    )
     model = load_for_inference(export(run, state, base))
     assert model.dtype == torch.bfloat16
     assert (expected - logits(model)).norm() < 0.1 * change.norm()

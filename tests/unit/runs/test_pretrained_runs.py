@@ -21,7 +21,6 @@ from decentra.models.sharing.frozen_samples import frozen_samples
 from decentra.models.sharing.tensors import shared_tensors
 from decentra.runs.creating.recipe import Sharing, create_run
 from decentra.runs.run_dir import RunDir
-from decentra.swarm.callback import _without_adapter
 from decentra.train import Run
 from tests.support.pretrained import pretrained
 from tests.support.without_host import export, fetch, finetuning_run, initial_state, merge
@@ -182,19 +181,6 @@ def test_a_script_that_builds_its_own_lora_is_pointed_to_the_runs(
 
 def trainable_names(model: nn.Module) -> list[str]:
     return [name for name, parameter in model.named_parameters() if parameter.requires_grad]
-
-
-def test_disabling_the_adapter_gives_the_initial_model(source: Path, tmp_path: Path) -> None:
-    run = fetch(finetuning_run(tmp_path, source))
-    model = run.adapted(AutoModelForCausalLM.from_pretrained(source))
-    trainable = trainable_names(model)
-    initial_logits = logits(model)
-    for name in trainable:
-        nn.init.ones_(model.get_parameter(name))
-
-    with _without_adapter(model):
-        torch.testing.assert_close(logits(model), initial_logits)
-    assert trainable_names(model) == trainable
 
 
 def model_with_initial_state(run: RunDir) -> nn.Module:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -115,3 +116,13 @@ def test_the_log_file_is_bounded(tmp_path: Path) -> None:
     for _ in range(30):
         log_file(None, "info", {"event": "x" * (MAX_LOG_BYTES // 10)})
     assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= 2 * MAX_LOG_BYTES
+
+
+def test_failures_that_take_turns_are_each_printed_once() -> None:
+    render = TrainerLogRenderer()
+    lines = []
+    for what in ["writing the audit log", "offer"] * 5:
+        with suppress(structlog.DropEvent):
+            fields = {"event": "operation-failed", "what": what, "reason": f"{what}: no space"}
+            lines.append(render(None, "info", fields))
+    assert len(lines) == 2

@@ -70,3 +70,13 @@ def test_a_full_disk_leaves_no_torn_line_and_loses_no_deferred_record(tmp_path: 
     log.write({"number": 3})
 
     assert numbers_in(tmp_path) == [0, 1, 3]
+
+
+@pytest.mark.parametrize("torn_end", [b'{"numb', bytes(100)])
+def test_a_line_that_a_power_failure_cut_off_hides_no_later_one(tmp_path, torn_end) -> None:
+    first = AuditLog(tmp_path)
+    first.write({"number": 0})
+    with first.path.open("ab") as file:
+        file.write(torn_end)
+    AuditLog(tmp_path).write({"number": 1})
+    assert numbers_in(tmp_path) == [0, 1]
