@@ -20,7 +20,7 @@ from urllib.parse import quote, unquote
 
 from pydantic import Field, model_validator
 
-from decentra.config.columns import ColumnMap, ColumnName
+from decentra.config.columns import ColumnMap, ColumnName, get_roles
 from decentra.config.sections import FrozenConfig
 from decentra.ids import compute_digest
 
@@ -94,7 +94,8 @@ def _is_plain_name(name: str) -> bool:
 
 def is_plain_text(columns: tuple[str, ...], column_map: ColumnMap | None) -> bool:
     """Returns whether rows with these columns are plain-text documents."""
-    return columns == ("text",) if column_map is None else column_map.text is not None
+    roles = get_roles(column_map)
+    return columns == ("text",) if roles is None else roles.text is not None
 
 
 def quote_path(path: str) -> str:

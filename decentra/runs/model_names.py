@@ -2,7 +2,7 @@
 
 import os
 
-from decentra.data.files import is_hub_name
+from decentra.data.files import check_permitted, is_hub_name
 from decentra.errors import ConfigError
 from decentra.protocol.auth.invite import is_invite
 
@@ -29,4 +29,5 @@ def check_base_model(model: str) -> None:
 
 def _exists(path: str) -> bool:
     """Returns whether a path exists. Unlike `Path.exists`, accepts long text such as an invite."""
+    check_permitted(os.path.expanduser(path))
     return os.path.exists(os.path.expanduser(path))

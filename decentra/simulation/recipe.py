@@ -8,7 +8,6 @@ best round, and test rows provide the reported metrics.
 
 import json
 import math
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
@@ -42,7 +41,6 @@ from decentra.simulation import arms
 from decentra.simulation.questions import Questions
 from decentra.simulation.report import ALL_PEERS, Metrics, SimulationReport
 from decentra.simulation.swarm import Learner, SimulatedModel
-from decentra.train.rows.order import hash_value
 from decentra.train.run import Run, open_local_run
 from decentra.train.schedule import Schedule
 from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
@@ -101,12 +99,11 @@ def simulate_recipe(
         run = stack.enter_context(open_run(run_dir))
         rows = {}
         held_out = {}
-        for name, location in data.items():
-            prepared = run.prepare_rows([location], options.sft, options.columns)
-            num_held_out = len(prepared.held_out or ())
-            activity.print_line(f"{name}: {num_held_out} held out; {prepared.report}")
+        peers = run.prepare_peers(data, list(test.values()), options.sft, options.columns)
+        for name, prepared in peers.items():
+            activity.print_line(f"{name}: {prepared.held_out_notice}; {prepared.report}")
             rows[name] = prepared.train
-            if num_held_out:
+            if prepared.held_out is not None:
                 stored = store_eval_rows(prepared.held_out, prepared.report)
                 held_out[name] = stack.enter_context(stored)
         if run.manifest.memorise:
@@ -119,9 +116,6 @@ def simulate_recipe(
             raise DataError("no peer has held-out rows; pass test rows with --test")
         if not test:
             activity.print_line(WITHOUT_TEST_ROWS)
-        elif not run.manifest.memorise:
-            _warn_overlap(rows, test_rows, "test rows")
-        _warn_overlap(rows, held_out, "held-out rows")
 
         test_questions = Questions(run.tokenizer(), test_rows if answers_file or with_chrf else {})
         key = hash_inputs(f"{options} {len(test_questions)}", [rows, held_out, test_rows])
@@ -139,28 +133,6 @@ def simulate_recipe(
     if with_chrf:
         return replace(report, results=list(map(test_questions.with_chrf, report.results)))
     return report
-
-
-def _warn_overlap(
-    rows: Mapping[str, datasets.Dataset], scored: Mapping[str, EvalRows], description: str
-) -> None:
-    """Prints a warning if any evaluation rows also occur in the training data.
-
-    Rows are compared as complete token sequences, so overlap with packed rows is not detected.
-    """
-    unmatched = Counter(
-        hash_value(row.tokens) for peer_rows in scored.values() for row in peer_rows
-    )
-    num_rows = unmatched.total()
-    for peer_rows in rows.values():
-        for tokens in peer_rows["input_ids"] if unmatched else ():
-            unmatched.pop(hash_value(tokens), None)
-    num_trained = num_rows - unmatched.total()
-    if num_trained:
-        activity.print_line(
-            f"{num_trained} of the {num_rows} {description} are also trained on, so the scores are "
-            "too optimistic. Remove the duplicates from one of the files"
-        )
 
 
 @contextmanager

@@ -61,10 +61,11 @@ def test_a_second_call_trains_only_what_is_new(tmp_path: Path) -> None:
 def test_a_budget_of_tokens_is_simulated_as_the_rounds_that_use_it_up() -> None:
     Path("anna.txt").write_text("a fox " * 1000)
     Path("ben.txt").write_text("an owl " * 1000)
+    Path("test.txt").write_text("a dog " * 100)
     steps = ("--peers", "2", "--sft", "max_length=16", "--sft", "per_device_train_batch_size=2")
     steps += ("--sft", "learning_rate=1e-3", "--set", "rounds.inner_steps=2")
     steps += ("--set", "model.config.num_hidden_layers=1")
-    data = ("--data", "anna.txt", "--data", "ben.txt", "--test", "ben.txt", "--arms", "together")
+    data = ("--data", "anna.txt", "--data", "ben.txt", "--test", "test.txt", "--arms", "together")
     reports = []
     for name, budget in (("tokens", "stop.tokens=380"), ("rounds", "stop.rounds=3")):
         decentra("init", name, *steps, "--set", budget)
@@ -211,13 +212,13 @@ def test_a_sum_is_refused_in_an_async_run_also_as_an_instance() -> None:
 
 
 @pytest.mark.slow
-def test_the_base_model_and_all_answers_are_shown_and_trained_test_rows_are_named() -> None:
+def test_the_base_model_and_all_answers_are_shown_and_test_rows_are_not_trained_on() -> None:
     decentra("init", "run", "--model", pretrained(Path("base").absolute()), *SHORT)
     data = ("--data", "anna.csv", "--split", "2", "--by", "Topic", *COLUMNS, "--arms", "together")
     Path("test.csv").write_text("Question,Topic\nanna.csv 0?,topic 0\nnew?,topic 1")
     options = ("--test", "test.csv", "--chrf", "--answers", "answers.jsonl")
     result = decentra("simulate", "run", *data, *options)
-    assert "1 of the 2 test rows are also trained on" in result.err
+    assert "1 not trained on since they are test or held-out rows" in result.err
     assert "peer-1 gets the topics 'topic " in result.err
     assert "chrf" in result.out
     assert "The result is the last round, 2" in result.out
@@ -226,12 +227,12 @@ def test_the_base_model_and_all_answers_are_shown_and_trained_test_rows_are_name
 
 
 @pytest.mark.slow
-def test_held_out_rows_that_another_peer_trains_on_are_named(tmp_path: Path) -> None:
+def test_no_peer_trains_on_the_held_out_rows_of_another(tmp_path: Path) -> None:
     decentra("init", "run", "--model", pretrained(tmp_path / "base"), *SHORT)
     Path(write_table("anna.csv", 49)).rename("ben.csv")  # too few to hold any out
     data = ("--data", write_table("anna.csv", 50), "--data", "ben.csv", *COLUMNS)
     simulated = decentra("simulate", "run", *data, "--arms", "together")
-    assert "held-out rows are also trained on" in simulated.err
+    assert "not trained on since they are test or held-out rows" in simulated.err
 
 
 @pytest.mark.slow
@@ -244,7 +245,7 @@ def test_a_run_that_memorises_is_scored_on_its_own_rows(tmp_path: Path) -> None:
     decentra("init", "short", *options, *SHORT)
     data = ("--data", write_table("anna.csv", 3), "--data", write_table("ben.csv", 3), *COLUMNS)
     simulated = decentra("simulate", "short", *data, "--arms", "together", "--answers", "answers")
-    assert "also trained on" not in simulated.err
+    assert "not trained on since" not in simulated.err
     assert len(Path("answers").read_text().splitlines()) == 2 * 6  # also the base model's
 
 

@@ -104,7 +104,7 @@ def pull(
             dtype=dtype,
             without=without or (),
             round_number=round_number,
-            add_serving_files=lambda folder, *_: write_serving_files(folder),
+            add_serving_files=write_serving_files,
         )
     )
     if result["is_servable"]:

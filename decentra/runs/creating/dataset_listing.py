@@ -19,6 +19,7 @@ lazy from pyarrow import ArrowException
 lazy from pyarrow.parquet import ParquetFile
 
 from decentra.config import ColumnMap, DatasetSpec, parse_config
+from decentra.config.columns import get_roles
 from decentra.config.dataset import MAX_FILES, is_plain_text, quote_path
 from decentra.data import preferences
 from decentra.data.columns import check_columns
@@ -271,8 +272,9 @@ def _read_footer(
         except (ArrowException, OSError) as error:
             raise DataError(f"{url}: cannot be read as Parquet: {error!r:.200}") from None
         names = parquet.schema_arrow.names
-        column_map = requested_columns or _text_column(names, needs_text=needs_text)
-        columns = _choose_columns(url, names, column_map)
+        roles = get_roles(requested_columns) or _text_column(names, needs_text=needs_text)
+        column_map = roles or requested_columns
+        columns = _choose_columns(url, names, roles)
         if is_plain_text(columns, column_map):
             check_text_type(url, parquet.schema_arrow.field(columns[0]))
         metadata = parquet.metadata
@@ -325,7 +327,7 @@ def _feedback_columns(names: Sequence[str], column_map: ColumnMap | None) -> set
 
 def _read_non_votes(listing: _Listing, footer: _Footer) -> set[str]:
     """Returns the columns that are named like good/bad ratings but hold class labels or scores."""
-    feedback = _feedback_columns(footer.columns, footer.column_map)
+    feedback = _feedback_columns(footer.columns, get_roles(footer.column_map))
     if not feedback:
         return set()
     url = listing.folder_url + quote_path(footer.name)

@@ -9,10 +9,12 @@ import secrets
 from contextlib import closing
 
 from decentra.config import DatasetSpec, Manifest
+from decentra.config.columns import FIRST_FORMAT_WITH_ROW_OPTIONS
 from decentra.config.dataset import NUM_SEEDS
+from decentra.config.formats import describe_missing_feature
 from decentra.data.held_out import encode_held_out
 from decentra.data.public import DatasetReader, locate, sample_ranges
-from decentra.errors import DataError
+from decentra.errors import ConfigError, DataError
 from decentra.runs.chats import check_allows_chats
 from decentra.runtime import activity
 
@@ -40,9 +42,13 @@ def prepare_later_dataset(dataset_spec: DatasetSpec, manifest: Manifest) -> Data
     """Validates a dataset for a later stage, and returns it with a new seed and no held-out rows.
 
     Raises:
-        ConfigError: If the dataset has chats, and the run does not allow them.
+        ConfigError: If the run does not allow the dataset's chats, or cannot record its options.
         DataError: If the rows cannot be downloaded, or no sampled row is usable for training.
     """
+    columns = dataset_spec.column_map
+    if columns and columns.has_options and manifest.format < FIRST_FORMAT_WITH_ROW_OPTIONS:
+        reason = describe_missing_feature("options in --columns", manifest.format)
+        raise ConfigError(f"{reason}. Omit ignore, nulls and bad_rows")
     changes = {"seed": secrets.randbelow(NUM_SEEDS), "num_held_out_rows": 0}
     dataset = DatasetSpec.model_validate(dataset_spec.model_dump() | changes)
     with _open(dataset) as reader:

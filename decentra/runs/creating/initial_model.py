@@ -127,11 +127,6 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
     return InitialModel(config, files, source, hub, end_of_turn in untrained)
 
 
-def has_untrained_end_of_turn(base: InitialModel, _meta_model: PreTrainedModel) -> bool:
-    """Returns whether the model cannot end an answer unless its output layer is trained."""
-    return base.has_untrained_end_of_turn
-
-
 def _checked_end_of_turn(
     meta_model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase
 ) -> int | None:

@@ -33,7 +33,7 @@ from typing import Any, Literal
 
 lazy from peft import LoraConfig
 lazy from torch import nn
-lazy from transformers import PreTrainedConfig, PreTrainedModel
+lazy from transformers import PreTrainedConfig
 
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
 from decentra.config.dataset import NUM_SEEDS
@@ -84,7 +84,6 @@ from decentra.runs.creating.initial_checkpoint import (
 )
 from decentra.runs.creating.initial_model import (
     InitialModel,
-    has_untrained_end_of_turn,
     new_model,
     open_pretrained,
     read_model_config,
@@ -300,7 +299,7 @@ def create_run(
             default_settings = merge_settings(default_settings, {"truncate_rows": False})
         has_frozen_head = is_adapter or not sharing.trains_dense
         if has_frozen_head and "allow_chats" not in given_settings:
-            default_settings = merge_settings(default_settings, _chat_settings(initial, meta_model))
+            default_settings = merge_settings(default_settings, _chat_settings(initial))
         merged = merge_settings(
             {"sft": {"max_length": None}}, default_settings, user_settings, computed
         )
@@ -356,9 +355,9 @@ def _describe_tokenizer(files: Mapping[str, bytes | Path]) -> dict[str, str]:
     return {key: value for key, value in settings.items() if value != NO_TEMPLATE}
 
 
-def _chat_settings(initial: InitialModel, meta_model: PreTrainedModel) -> Settings:
+def _chat_settings(initial: InitialModel) -> Settings:
     """Returns the default of `allow_chats` for a run that does not train the output layer."""
-    if not has_untrained_end_of_turn(initial, meta_model):
+    if not initial.has_untrained_end_of_turn:
         return {}
     activity.print_line(
         "this run accepts plain text and completions, but no chats, because the model's "

@@ -92,7 +92,7 @@ async def pull(
     without: Sequence[str] = (),
     round_number: RoundChoice = None,
     local_folder: Path | None = None,
-    add_serving_files: Callable[[Path, bool], None] = lambda _folder, _is_from_scratch: None,
+    add_serving_files: Callable[[Path], None] = lambda _folder: None,
 ) -> dict[str, Any]:
     """Writes a run's model as a folder. Every download is verified against its digest.
 
@@ -106,8 +106,8 @@ async def pull(
         round_number: The round to export: "last", or the number of a round that the host has kept.
             By default, the run's result is exported.
         local_folder: The state directory of a local peer. Weights found there are not downloaded.
-        add_serving_files: A callback that adds files to the staging folder. It is also told whether
-            the model was trained from scratch. It is called only for a recipe run's full model.
+        add_serving_files: A callback that adds files to the staging folder. It is called only for
+            a recipe run's full model.
 
     Returns:
         A summary, which `decentra pull --json` prints.
@@ -138,7 +138,7 @@ async def pull(
         with output.replacing(manifest.run_id()) as folder:
             details = await _export(reader, options, folder)
             if is_servable:
-                add_serving_files(folder, manifest.is_from_scratch)
+                add_serving_files(folder)
     return {
         "ok": True,
         "dir": str(target),

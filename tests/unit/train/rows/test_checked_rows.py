@@ -303,5 +303,5 @@ def test_a_public_dataset_has_the_options_of_its_run(run, tmp_path):
     with serve_files(tmp_path / "files") as server:
         with pytest.raises(DataError, match=r"(?s)sample of the run's dataset.*'mood'.*organiser"):
             prepare(None)
-        assert len(prepare("messages=messages,ignore=mood")) == 30
+        assert len(prepare("ignore=mood")) == 30
         assert len(prepare(None, format=14)) == 30
