@@ -25,3 +25,12 @@ def split_reasoning(message: ChatMessage) -> tuple[str, str]:
 def has_reasoning(message: ChatMessage) -> bool:
     """Returns whether a message is an answer with reasoning."""
     return message["role"] == "assistant" and bool(split_reasoning(message)[0])
+
+
+def without_repeated_reasoning(message: ChatMessage) -> ChatMessage:
+    """Removes `reasoning_content` if the content has the same reasoning between think tags."""
+    if "reasoning_content" not in message:
+        return message
+    rest = {key: value for key, value in message.items() if key != "reasoning_content"}
+    in_content = split_reasoning(rest)[0].strip()
+    return rest if in_content and in_content == split_reasoning(message)[0] else message

@@ -36,7 +36,12 @@ from decentra.data.skipping import ExcludedRow, RejectedRow, UnusableRow, descri
 from decentra.models.hf.tokenizer import MAX_ADDED_LENGTH, Chat, check_growth
 from decentra.runtime.devices import is_out_of_memory
 from decentra.train.rows import verification
-from decentra.train.rows.reasoning import THINK_END, THINK_START, split_reasoning
+from decentra.train.rows.reasoning import (
+    THINK_END,
+    THINK_START,
+    split_reasoning,
+    without_repeated_reasoning,
+)
 from decentra.train.rows.spelling import TrainingText
 from decentra.train.rows.tool_calls import iter_call_variants
 
@@ -288,6 +293,7 @@ class ChatRenderer:
 
     def _with_reasoning_field(self, message: ChatMessage) -> ChatMessage:
         """Moves reasoning from think tags to `reasoning_content` if the template supports it."""
+        message = without_repeated_reasoning(message)
         reasoning, content = split_reasoning(message)
         if message["role"] != "assistant" or not reasoning or "reasoning_content" in message:
             return message

@@ -16,9 +16,17 @@ def iter_call_variants(chat: Chat) -> Iterator[Chat]:
     if not any("tool_calls" in message for message in chat):
         yield chat
         return
-    for messages in (chat, _number_calls(chat)):
-        for empty_content, is_text in product(("", None), (False, True)):
+    trimmed = list(map(_without_blank_content, chat))
+    for version in [chat] if trimmed == chat else [chat, trimmed]:
+        forms = product((version, _number_calls(version)), ("", None), (False, True))
+        for messages, empty_content, is_text in forms:
             yield [_format_calls(message, empty_content, is_text=is_text) for message in messages]
+
+
+def _without_blank_content(message: ChatMessage) -> ChatMessage:
+    """Removes whitespace that servers leave beside a call. Some templates allow no text there."""
+    is_blank = "tool_calls" in message and message.get("content", "").isspace()
+    return message | {"content": ""} if is_blank else message
 
 
 def _number_calls(chat: Chat) -> Chat:

@@ -20,7 +20,7 @@ DROPS_REASONING = (
     "the chat template has no place for the reasoning; to train on the answers alone, pass "
     f"{suggest_ignoring(['reasoning'])}"
 )
-TAG = re.compile(r"_turn(\d+)(thought|call\d+|)_")
+TAG = re.compile(r"_qzxturn(\d+)(thought|call\d+|)_")  # No real text has this, unlike "_turn1_".
 
 
 class GarbledArguments(UnusableRow):
@@ -29,7 +29,7 @@ class GarbledArguments(UnusableRow):
 
 def make_tag(message_index: int, piece: str = "") -> str:
     """Returns the tag of a message's content, or of its "thought" or a call such as "call0"."""
-    return f"_turn{message_index}{piece}_"
+    return f"_qzxturn{message_index}{piece}_"
 
 
 def add_tags(message: ChatMessage, index: int) -> ChatMessage:
