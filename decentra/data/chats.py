@@ -16,7 +16,8 @@ import unicodedata
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache, reduce
-from itertools import groupby
+from itertools import groupby, pairwise
+from operator import itemgetter
 from typing import Any
 
 from decentra.data import preferences
@@ -24,6 +25,7 @@ from decentra.data.message_schemas import (
     CALL_KEYS,
     CONTENT_KEYS,
     EXCLUDING_FLAGS,
+    MARKER_KEYS,
     REASONING_KEYS,
     TEXT_KEYS,
     Call,
@@ -70,7 +72,7 @@ CONVERTED_KEYS = frozenset(("role", "from", *CONTENT_KEYS, *REASONING_KEYS, *CAL
 _PLAIN_ROLES = ("user", "assistant", "system")
 
 _STRUCTURE_START = re.compile(r"""\s*(\[\s*)?\{\s*["']""")
-_ROLE_ENTRY = re.compile(r"""["'](?:role|from)["']\s*:\s*["']([^"']*)""")
+_ROLE_ENTRY = re.compile(r"""["'](role|from)["']\s*:\s*["']([^"']*)""")
 _CONTENT_ENTRY = re.compile(rf"""["']({"|".join((*CONTENT_KEYS, *CALL_KEYS))})["']\s*:""")
 _TEXT_PART_ENTRY = re.compile(r"""["']type["']\s*:\s*["'](input_|output_)?text["']""")
 _TEXT_ENTRY = re.compile(r"""["']text["']\s*:""")
@@ -98,7 +100,9 @@ def looks_like_chat(text: str) -> bool:
     """Returns whether a text starts like one or more messages, in JSON or Python's notation."""
     start = _STRUCTURE_START.match(text)
     role = start and _CONTENT_ENTRY.search(text) and _ROLE_ENTRY.search(text)
-    return bool(start and role and (start[1] or _clean_role(role[1]) in KNOWN_ROLES))
+    if not (start and role):
+        return False
+    return _clean_role(role[2]) in KNOWN_ROLES or bool(start[1] and role[1] == "role")
 
 
 def _looks_like_parts(text: str) -> bool:
@@ -122,7 +126,9 @@ def parse_if_chat(value: Any) -> Any:
         if error.doc[error.pos : error.pos + 1] == "'":
             raise UnusableRow("messages in Python's notation; save the table as .jsonl") from None
         raise UnusableRow("messages that are not valid JSON, or are cut off") from None
-    return parsed if is_chat(parsed) or _has_text_part(parsed) else value
+    # Other lists with a text item, such as a user interface's widgets, are data.
+    is_parts = _has_text_part(parsed) and all(map(_find_schema, parsed))
+    return parsed if is_chat(parsed) or is_parts else value
 
 
 def to_messages(value: Any, role: str) -> list[ChatMessage]:
@@ -130,8 +136,7 @@ def to_messages(value: Any, role: str) -> list[ChatMessage]:
     value = parse_if_chat(value)
     if is_chat(value):
         return normalize_chat(value if isinstance(value, list) else [value])
-    is_parts = any(map(_find_schema, value if isinstance(value, list) else [value]))
-    if not is_parts:
+    if not _has_part(value):
         return [{"role": role, "content": cell_to_text(value)}]
     return _convert_message({"role": role, "content": value})
 
@@ -170,13 +175,20 @@ def _data_to_text(value: Any) -> str:
 def normalize_chat(messages: Any) -> list[ChatMessage]:
     """Converts a list of messages, or its JSON text, to the format of chat templates."""
     messages = parse_json(parse_if_chat(messages), "the chat", list)
-    if not messages:
-        raise ExcludedRow("no messages")
     converted = [message for raw in messages for message in _convert_message(raw)]
+    if not converted:
+        raise ExcludedRow("no messages")
+    groups = [(role, list(group)) for role, group in groupby(converted, itemgetter("role"))]
     chat: list[ChatMessage] = []
-    for role, group in groupby(converted, lambda message: message["role"]):
-        turn = list(group)
-        chat += _join_turn(turn) if role == "assistant" else turn
+    for (role, group), (next_role, _) in pairwise([*groups, ("", [])]):
+        if role != "assistant" or len(group) == 1:
+            chat += group
+        elif next_role == "tool":
+            chat += _join_turn(group)
+        else:  # The results are not in the chat, and words after the calls may depend on them.
+            ends = [index + 1 for index, message in enumerate(group) if "tool_calls" in message]
+            end = max(ends, default=0)
+            chat += _join_turn(group[:end]) + _join_turn(group[end:])
     roles = [message["role"] for message in chat]
     for before, role, after in zip(roles, roles[1:], [*roles[2:], None], strict=False):
         if before in ("user", "tool") and role not in KNOWN_ROLES and after in ("user", None):
@@ -214,25 +226,46 @@ def _convert_message(raw: Any) -> list[ChatMessage]:
             if text != NULL_OR_ABSENT and not _looks_like_parts(text):
                 return [{"role": role, "content": text}]
 
+    if _is_item(raw):
+        return _convert_item(raw)
     message = Message.parse(raw)
     role = _clean_role(message.role)
     turn = _Turn(unknown_keys=message.unknown_keys() & CONVERTED_KEYS)
-    if message.reasoning:
-        turn.reasoning = cell_to_text(message.reasoning)
     if role in _CALL_ROLES:
         role = "assistant"
         turn.add_calls(message.content)
     else:
         role = _ROLES.get(role, role)
         turn.add_content(raw, message.content, is_result=role == "tool")
-    turn.add_calls(message.calls)
+    turn.add_fields(raw, message)
     if turn.reasoning and role != "assistant":
         turn.unknown_keys.add("reasoning")
+    is_only_text = role != "tool" and not (turn.reasoning or turn.calls or turn.results)
+    if is_only_text and find_part_schema(raw.get("type")) not in (None, Text):
+        turn.unknown_keys.add("type")  # It says that the text is reasoning, a call or a link.
 
     other_entries = {
-        key: value for key, value in raw.items() if key not in CONVERTED_KEYS and value is not None
+        key: value
+        for key, value in raw.items()
+        if key not in CONVERTED_KEYS and value not in (None, NULL_OR_ABSENT)
     }
     return turn.to_messages({"role": role} | other_entries)
+
+
+def _is_item(raw: Any) -> bool:
+    """Returns whether a content part stands among the messages, as in OpenAI's Responses API."""
+    return (
+        isinstance(raw, dict)
+        and find_part_schema(raw.get("type")) in (Thinking, Call, Result)
+        and filled(raw).keys().isdisjoint(("role", "from"))
+    )
+
+
+def _convert_item(raw: dict[str, Any]) -> list[ChatMessage]:
+    turn = _Turn()
+    turn.add_parts([raw])
+    is_encrypted_reasoning = turn == _Turn()
+    return [] if is_encrypted_reasoning else turn.to_messages({"role": "assistant"})
 
 
 def _join_turn(messages: list[ChatMessage]) -> list[ChatMessage]:
@@ -264,8 +297,12 @@ def _find_kind(part: dict[str, Any]) -> Any:
     """Returns a part's `type`, or else its first key that names a kind of part."""
     if not is_empty(part.get("type")):
         return part["type"]
-    keys = (key for key, value in part.items() if value not in (None, NULL_OR_ABSENT))
-    return next(filter(find_part_schema, keys), None)
+    return next(filter(find_part_schema, _find_keys(part)), None)
+
+
+def _find_keys(part: dict[str, Any]) -> list[str]:
+    """Returns the keys that are not null. Exports pad parts with nulls, but not with [] or ""."""
+    return [key for key, value in part.items() if value not in (None, NULL_OR_ABSENT)]
 
 
 def _find_schema(item: Any) -> type[Schema] | None:
@@ -278,8 +315,17 @@ def _find_schema(item: Any) -> type[Schema] | None:
     kind = _find_kind(item)
     if not is_empty(item.get("type")):
         return find_part_schema(kind)
-    others = filled(item).keys() - {kind, "thought", "thought_signature", "thoughtSignature"}
+    others = set(_find_keys(item)) - {kind, *MARKER_KEYS}
+    if isinstance(item.get("thought"), bool):
+        others.discard("thought")
     return None if others else find_part_schema(kind)
+
+
+def _has_part(value: Any) -> bool:
+    """Returns whether a value is a content part, or a list with one."""
+    if isinstance(value, dict) and is_empty(value.get("type")) and len(value) > 1:
+        return False  # Only the parts in a list are padded, so a null here is data.
+    return any(map(_find_schema, value if isinstance(value, list) else [value]))
 
 
 def _has_text_part(value: Any) -> bool:
@@ -300,6 +346,10 @@ def _is_result_in_parts(content: Any) -> bool:
     if schemas == {Media}:
         return all(item.keys() & {"source", "image_url", "data"} for item in content)
     return Text in schemas and schemas <= {Text, Media}
+
+
+def _are_results(content: Any) -> bool:
+    return isinstance(content, list) and set(map(_find_schema, content)) == {Result}
 
 
 @dataclass
@@ -325,6 +375,8 @@ class _Turn:
             if not self.results:
                 raise UnusableRow("an empty message; expected its text under 'content'")
             message |= self.results.pop()
+        elif self.results and (self.calls or message["role"] == "assistant"):
+            raise UnusableRow("a tool's result inside an answer; save it as a message of its own")
         if self.unknown_keys:
             message[UNCONVERTED] = sorted(self.unknown_keys)
         return [*self.results, message]
@@ -338,6 +390,8 @@ class _Turn:
             self.add_parts(parse_json(content["parts"], "'parts'", list))
         elif isinstance(content, list | dict) and content is raw.get("parts"):
             self.add_parts(content if isinstance(content, list) else [content])
+        elif is_result and _are_results(content):
+            self.add_parts(content)
         elif is_result:
             self.text = self._result_to_text(content)
         elif isinstance(content, str):
@@ -348,6 +402,18 @@ class _Turn:
         else:
             self._add_structure(content)
 
+    def add_fields(self, raw: dict[str, Any], message: Message) -> None:
+        """Adds the reasoning and the calls beside the content, unless they repeat its parts."""
+        if isinstance(message.reasoning, str) or _has_text_part(message.reasoning):
+            reasoning = cell_to_text(message.reasoning)
+            if reasoning.split() != self.reasoning.split() or not self.reasoning:
+                self.reasoning = reasoning + self.reasoning
+        elif message.reasoning:  # A setting, such as `"thinking": true`.
+            self.unknown_keys.add(next(key for key in REASONING_KEYS if key in filled(raw)))
+        from_parts, self.calls = self.calls, []
+        self.add_calls(message.calls)
+        self.calls = from_parts + [call for call in self.calls if call not in from_parts]
+
     def _add_structure(self, content: Any) -> None:
         """Adds content parts, or an answer that is data and is written as JSON."""
         items = content if isinstance(content, list) else [content]
@@ -357,7 +423,7 @@ class _Turn:
         is_strings = all(isinstance(item, str) for item in items)
         if is_strings and len(items) > 1:
             raise UnusableRow(f"content that is a list of strings; join them, or {_AS_STRING}")
-        if is_typed or is_strings or any(map(_find_schema, items)):
+        if is_typed or is_strings or _has_part(content):
             self.add_parts(items)
         else:
             self.text = _data_to_text(content)
@@ -375,15 +441,15 @@ class _Turn:
         if schema is Text:
             self._add_text(part)
         elif schema is Thinking:
-            reasoning = self._parse(Thinking, part).text
-            self.reasoning += cell_to_text(reasoning)
+            unwrapped = _unwrap(_unwrap(part, "reasoningContent"), "reasoningText")  # Bedrock
+            self.reasoning += cell_to_text(self._parse(Thinking, unwrapped).text)
         elif schema is Call:
             self.add_calls(_unwrap(part, kind))
         elif schema is Result:
             result = self._parse(Result, _unwrap(part, kind))
             message = {"role": "tool", "content": self._result_to_text(result.content)}
             self.results.append(message | filled({"tool_call_id": result.id, "name": result.name}))
-        else:
+        elif not (isinstance(part, dict) and filled(part).keys() <= MARKER_KEYS):
             name = kind or (", ".join(filled(part)) if isinstance(part, dict) else "unknown")
             raise UnusableRow(
                 f"a content part of the kind {name!r:.80}; expected text, reasoning, a tool call "
@@ -400,6 +466,9 @@ class _Turn:
             self.text = (self.text or "") + parsed.text
 
     def _result_to_text(self, content: Any) -> str:
+        match content:
+            case [dict(part)] if _find_keys(part) == ["json"]:  # Bedrock
+                return to_text(part["json"])
         if not _is_result_in_parts(content):
             return to_text(content)
         inner = _Turn(unknown_keys=self.unknown_keys)
@@ -440,7 +509,7 @@ def _unwrap(raw: Any, key: Any) -> Any:
 
 
 def normalize_tools(tools: Any) -> list[dict[str, Any]] | None:
-    """Converts the tool definitions of OpenAI, ShareGPT, Anthropic and Gemini to one format."""
+    """Converts the tool definitions of the formats in `message_schemas` to one format."""
     normalized = []
     for raw_tool in parse_json(tools, "'tools'", list):
         tool = parse_json(raw_tool, "a tool", dict)
@@ -451,6 +520,9 @@ def normalize_tools(tools: Any) -> list[dict[str, Any]] | None:
 
 
 def _wrap_function(tool: dict[str, Any]) -> dict[str, Any]:
+    match tool:
+        case {"toolSpec": {"inputSchema": {"json": schema}} as spec}:  # Bedrock
+            tool = {key: spec[key] for key in spec if key != "inputSchema"} | {"parameters": schema}
     if "name" not in tool or "function" in tool:
         return tool
     function = {"parameters" if key == "input_schema" else key: tool[key] for key in tool}

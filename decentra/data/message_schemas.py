@@ -25,23 +25,36 @@ EXCLUDING_FLAGS = frozendict(weight=False, loss=False, train=False, training=Fal
 # These keys identify a message or describe how it was sent, and say nothing about what to learn.
 _METADATA = frozenset(
     """
-    id uuid message_id index name tool_call_id type timestamp created_at create_time model usage
-    annotations citations logprobs cache_control signature thought_signature thoughtSignature
+    id uuid message_id index name tool_name tool_call_id type timestamp created_at create_time model
+    usage annotations citations logprobs caller cache_control signature encrypted_content
     """.split()  # noqa: SIM905
 )
-_STATUS_KEYS = ("status", "finish_reason", "stop_reason")
-_COMPLETE = ("completed", "stop", "end_turn", "tool_calls", "tool_use", "function_call")
+# In Gemini and Bedrock, these may also be the only key of a content part.
+MARKER_KEYS = frozenset(("thought_signature", "thoughtSignature", "cachePoint"))
+_COMPLETE = ("completed", "success", "stop", "end_turn", "tool_calls", "tool_use", "function_call")
+# The values with which these keys say that a message is complete. The last two are Mistral's.
+_STATUSES: Mapping[str, tuple[Any, ...]] = frozendict(
+    status=_COMPLETE,
+    finish_reason=_COMPLETE,
+    stop_reason=_COMPLETE,
+    prefix=(False,),
+    closed=(True,),
+)
 _FLAG_VALUES = frozendict(
     {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 )
 _MEDIA = re.compile(
     r"(input_)?(image|video|audio|file|inline)(_?(url|data|file))?|document", re.IGNORECASE
 )
+_UNSUPPORTED = re.compile(
+    r"redactedthinking|refusal|(guard|citations)content|"
+    r"(server|mcp|web.+|.*codeexecution)tool(use|result)"
+)
 
 
 def is_metadata(key: str, value: Any) -> bool:
     """Returns whether an entry can be dropped. A status can, unless the message was cut off."""
-    return key in _METADATA or (key in _STATUS_KEYS and value in _COMPLETE)
+    return key in _METADATA or key in MARKER_KEYS or value in _STATUSES.get(key, ())
 
 
 def parse_flag(value: Any) -> bool | None:
@@ -109,7 +122,7 @@ class Call(Schema):
 
     name: str
     arguments: dict[str, Any] | str = _under("arguments", "parameters", "args", "input", default={})
-    id: Any = _under("id", "call_id", "toolUseId", default=None)
+    id: Any = _under("call_id", "id", "toolUseId", default=None)
 
 
 class Result(Schema):
@@ -138,20 +151,24 @@ class Thinking(Schema):
 
     PROBLEM = "a part of a message without reasoning; expected a string under 'thinking'"
 
-    text: str | list[Any] = _under("thinking", "text", "reasoning", "value", default="")
+    text: str | list[Any] = _under("thinking", "reasoning", *TEXT_KEYS, "summary", default="")
 
 
 class Media(Schema):
     """A content part with an image, audio, video or a file."""
 
 
-PartSchema = type[Text | Thinking | Call | Result | Media]
+class Unsupported(Schema):
+    """A content part of an API for which chat templates have no place, such as a server's tool."""
+
+
+PartSchema = type[Text | Thinking | Call | Result | Media | Unsupported]
 # A part names its kind in `type`, or has the kind as its key, as in Gemini and Bedrock.
 _PARTS: Mapping[str, PartSchema] = frozendict(
-    dict.fromkeys(("text", "inputtext", "outputtext"), Text)
-    | dict.fromkeys(("thinking", "reasoning"), Thinking)
+    dict.fromkeys(("text", "inputtext", "outputtext", "summarytext", "reasoningtext"), Text)
+    | dict.fromkeys(("thinking", "reasoning", "reasoningcontent"), Thinking)
     | dict.fromkeys(("tooluse", "toolcall", "functioncall"), Call)
-    | dict.fromkeys(("toolresult", "functionresponse"), Result)
+    | dict.fromkeys(("toolresult", "functionresponse", "functioncalloutput"), Result)
 )
 
 
@@ -159,4 +176,7 @@ def find_part_schema(kind: Any) -> PartSchema | None:
     """Returns the schema for a kind of content part in any spelling, or None if it is unknown."""
     if not isinstance(kind, str):
         return None
-    return Media if _MEDIA.fullmatch(kind) else _PARTS.get(re.sub("[_-]", "", kind).lower())
+    if _MEDIA.fullmatch(kind):
+        return Media
+    word = re.sub("[_-]", "", kind).lower()
+    return Unsupported if _UNSUPPORTED.fullmatch(word) else _PARTS.get(word)

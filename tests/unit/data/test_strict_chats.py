@@ -73,6 +73,41 @@ EXPORTS = {
         {"role": "user", "content": [{"toolResult": {"content": [{"text": '{"kg": 41}'}]}}]},
         ANSWER,
     ],
+    "Bedrock with reasoning, JSON and a cache point": [
+        {"role": "user", "content": [{"text": "Full?"}, {"cachePoint": {"type": "default"}}]},
+        {
+            "role": "assistant",
+            "content": [
+                {"reasoningContent": {"reasoningText": {"text": "Hm", "signature": "c2ln"}}},
+                {"text": "Wait."},
+                {"toolUse": {"name": "weigh", "input": {"hive": 3}}},
+            ],
+        },
+        {"role": "user", "content": [{"toolResult": {"content": [{"json": {"kg": 41}}]}}]},
+        ANSWER,
+    ],
+    "OpenAI's Responses API": [
+        QUESTION,
+        {"type": "reasoning", "id": "rs_1", "summary": [{"type": "summary_text", "text": "Hm"}]},
+        {"role": "assistant", "content": [{"type": "output_text", "text": "Wait."}]},
+        {"type": "function_call", "name": "weigh", "arguments": '{"hive": 3}'},
+        {"type": "function_call_output", "output": '{"kg": 41}'},
+        {"type": "reasoning", "summary": [], "encrypted_content": "c2ln"},
+        ANSWER,
+    ],
+    "parts that are repeated in fields, as by LangChain": [
+        QUESTION,
+        ASKING
+        | {
+            "content": [
+                {"type": "thinking", "thinking": "Hm"},
+                {"type": "text", "text": "Wait."},
+                {"type": "tool_use", "name": "weigh", "input": {"hive": 3}},
+            ]
+        },
+        {"role": "tool", "content": [{"type": "tool_result", "content": '{"kg": 41}'}]},
+        ANSWER,
+    ],
     "one piece in each message": [
         {"from": "human", "value": "Full?"},
         {"from": "gpt", "reasoning": "Hm"},
@@ -115,6 +150,7 @@ def test_all_exports_give_the_same_chat(messages):
     "tools",
     [
         [{"name": "weigh", "input_schema": SCHEMA}],
+        [{"toolSpec": {"name": "weigh", "inputSchema": {"json": SCHEMA}}}],
         [{"functionDeclarations": [{"name": "weigh", "parameters": SCHEMA}]}],
     ],
 )
@@ -132,6 +168,20 @@ def test_only_the_pieces_of_one_turn_are_joined():
     assert "only some" in convert(QUESTION, ANSWER | {"loss": False}, calling).skip_reason
 
 
+def test_words_after_a_call_move_before_it_only_if_its_result_follows():
+    calling = {"role": "assistant", "tool_calls": [CALL]}
+    assert convert(QUESTION, calling, ANSWER).values["messages"] == [QUESTION, calling, ANSWER]
+    assert (
+        convert(QUESTION, calling, ANSWER, TOOL_CHAT[2]).values["messages"][1] == calling | ANSWER
+    )
+
+
+def test_the_padding_of_parquet_hides_no_rating_in_a_joined_turn(tmp_path):
+    messages = [QUESTION, ANSWER | {"liked": False}, {"role": "assistant", "tool_calls": [CALL]}]
+    (row,) = read(write_parquet(tmp_path / "a.parquet", [{"messages": messages}]))
+    assert "'liked' marks the answer as bad" in row.skip_reason
+
+
 @pytest.mark.parametrize(
     ("answer", "key"),
     [
@@ -141,6 +191,9 @@ def test_only_the_pieces_of_one_turn_are_joined():
         ({"content": [{"type": "text", "text": "Yes.", "hidden": True}]}, "hidden"),
         ({"parts": [{"text": "Yes.", "mood": "calm"}]}, "mood"),
         ({"content": "Yes.", "value": "No."}, "value"),
+        ({"content": "Yes.", "thinking": True}, "thinking"),
+        ({"content": "Yes.", "reasoning": {"effort": "low"}}, "reasoning"),
+        ({"content": "Hm", "type": "reasoning"}, "type"),
     ],
 )
 def test_an_unknown_key_is_named_with_an_option_that_ignores_it(answer, key):
@@ -158,6 +211,9 @@ def test_an_unknown_key_is_named_with_an_option_that_ignores_it(answer, key):
         ([{"type": "markdown", "text": "Yes."}], "kind 'markdown'"),
         ([{"type": "redacted_thinking", "data": "c2ln"}], "kind 'redacted_thinking'"),
         ([{"text": "Yes."}, {"executableCode": {"code": "1"}}], "kind 'executableCode'"),
+        ([{"guardContent": {"text": {"text": "Yes."}}}], "kind 'guardContent'"),
+        ('[{"type": "text", "text": "Yes."}, {"type": "mcp_tool_use"}]', "kind 'mcp_tool_use'"),
+        ([{"type": "tool_use", "name": "weigh"}, {"type": "tool_result"}], "inside an answer"),
         (["Yes.", "No."], "list of strings"),
         (ANSWER, "with messages inside"),
         ({"choices": [{"message": ANSWER}]}, "with messages inside"),
@@ -173,7 +229,31 @@ def test_a_string_in_a_message_stays_text(text):
     assert convert(QUESTION, ANSWER | {"content": text}).answer == text
 
 
+@pytest.mark.parametrize(
+    "answer",
+    [
+        {"text": "Hello", "entities": []},
+        {"text": "Hello", "label": None},
+        [{"text": "Paris", "label": ""}],
+        {"reasoning": "None fits", "labels": []},
+        {"file": "a.py", "issues": []},
+        {"thought": "Hm", "text": "Yes."},
+        '[{"type": "text", "text": "Full?"}, {"type": "button", "text": "Yes"}]',
+    ],
+    ids=str,
+)
+def test_data_that_resembles_a_part_is_written_as_json(answer):
+    expected = answer if isinstance(answer, str) else json.dumps(answer)
+    assert convert(QUESTION, ANSWER | {"content": answer}).answer == expected
+    assert normalize_row({"instruction": "Full?", "output": answer}, "").answer == expected
+
+
 # ---------------------------------------------------------------- cells
+
+
+def test_a_list_with_a_sender_is_not_a_chat():
+    prompt = "[{'from': '0xab', 'value': 3}] Who pays?"
+    assert normalize_row({"prompt": prompt, "completion": "0xab"}, "").question == prompt
 
 
 @pytest.mark.parametrize(

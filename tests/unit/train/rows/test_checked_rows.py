@@ -55,6 +55,39 @@ def marked(encoder, messages, columns=None):
     return "".join(f"[[{part.text}]]" if part.is_trained else part.text for part in parts)
 
 
+# ---------------------------------------------------------------- ordinary exports
+
+
+def test_a_text_may_resemble_a_tag():
+    answer = ANSWER | {"content": "Use hive_turn0_weight.", "weight": 1}
+    assert "[[Use hive_turn0_weight." in marked(template_encoder("qwen2_5"), [QUESTION, answer])
+
+
+@pytest.mark.parametrize("name", ["llama3_1", "mistral_nemo"])
+def test_whitespace_beside_a_call_is_not_text(name):
+    blank, empty = (
+        marked(template_encoder(name), [QUESTION, ASKING | {"content": content}])
+        for content in ("\n\n", "")
+    )
+    assert blank == empty
+
+
+@pytest.mark.parametrize("name", ["qwen2_5", "qwen3"])
+def test_reasoning_in_both_the_content_and_its_field_is_trained_once(name):
+    encoder = template_encoder(name)
+    answer = ANSWER | {"content": "<think>\nHm\n</think>\n\nYes."}
+    repeated = answer | {"reasoning_content": "Hm"}
+    assert marked(encoder, [QUESTION, repeated]) == marked(encoder, [QUESTION, answer])
+
+
+def test_the_usual_keys_of_ollama_and_mistral_are_metadata():
+    encoder = template_encoder("qwen2_5")
+    result = TOOL_CHAT[2] | {"tool_name": "weigh", "status": "success"}
+    messages = [QUESTION, ASKING, result, ANSWER | {"prefix": False}]
+    assert marked(encoder, messages) == marked(encoder, TOOL_CHAT)
+    assert "'prefix'" in encode(encoder, [QUESTION, ANSWER | {"prefix": True}]).skip_reason
+
+
 # ---------------------------------------------------------------- keys and flags
 
 
