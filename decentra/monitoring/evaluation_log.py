@@ -69,11 +69,8 @@ class EvaluationLog:
 
     def read(self) -> list[PeerEvaluation]:
         """Returns all evaluations, oldest first per peer, omitting revoked (banned) peers."""
-        self._drop_rolled_back()
-        evaluations = []
-        for curve in self._valid_curves():
-            evaluations += curve
-        return evaluations
+        self.sample()  # `pull` asks at once when the final losses have ended the run
+        return self._valid_records()
 
     def newest(self) -> tuple[PeerEvaluation, ...]:
         """Returns the newest evaluation of each peer that is not revoked.
@@ -120,6 +117,9 @@ class EvaluationLog:
     def _valid_curves(self) -> list[list[PeerEvaluation]]:
         revoked = self._coordinator.state.revoked
         return [curve for peer, curve in self._curves.items() if peer not in revoked]
+
+    def _valid_records(self) -> list[PeerEvaluation]:
+        return [record for curve in self._valid_curves() for record in curve]
 
     def _new_evaluation(self, trainer: PeerRecord) -> PeerEvaluation | None:
         counters = trainer.counters
@@ -184,7 +184,7 @@ class EvaluationLog:
     def _save(self, added: Sequence[PeerEvaluation]) -> None:
         try:
             if self._must_rewrite:
-                self._folder.replace(EVALUATIONS_FILE, encode_evaluations(self.read()))
+                self._folder.replace(EVALUATIONS_FILE, encode_evaluations(self._valid_records()))
             else:
                 self._folder.append(EVALUATIONS_FILE, encode_evaluations(added))
         except OSError as error:

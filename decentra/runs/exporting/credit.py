@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 from decentra.config import Manifest
 from decentra.protocol import lineage, log
+from decentra.protocol.fragment_progress import has_dense_module
 from decentra.protocol.log_encoding import NumberedEntry
 from decentra.protocol.run_state import RunState
 from decentra.runs.reading.reader import RunReader
@@ -17,7 +18,7 @@ Credit = dict[str, int]  # the merged tokens of each contributor, by name
 
 async def read_credit(reader: RunReader, state: RunState, num_rounds: int) -> Credit | None:
     """Returns the credit for the weights of a round, or None if the source's log cannot tell."""
-    if not state.branch and num_rounds >= state.num_rounds:
+    if not state.branch and num_rounds == state.num_rounds:
         return _totals(state)
     entries = await reader.retry(reader.all_entries)
     return None if entries is None else replay_credit(state.manifest, entries, num_rounds)
@@ -48,12 +49,20 @@ def replay_credit(
             case log.Rollback() if entry.round is not None or entry.restored_round is not None:
                 restored_round = entry.restored_round if entry.round is None else entry.round
                 credit = by_round.get(restored_round or 0)
-        number = lineage.get_restored_round(state.branch_points, state.num_rounds)
-        ends_round = state.num_rounds != previous_round or number not in by_round
-        if ends_round or isinstance(entry, log.Ended | log.Staged):
+        number = state.num_rounds
+        if number != previous_round or number not in by_round or _replaces_round(state, entry):
             by_round[number] = credit
     is_newest = num_rounds == lineage.get_restored_round(state.branch_points, state.num_rounds)
     return credit if is_newest else by_round.get(num_rounds)
+
+
+def _replaces_round(state: RunState, entry: log.Entry) -> bool:
+    """Returns whether the current round now stands for other weights. See `AsyncEarlierRounds`."""
+    number = state.num_rounds
+    if isinstance(entry, log.Ended | log.Staged):
+        return lineage.get_restored_round(state.branch_points, number) == number
+    is_open = isinstance(entry, log.Commit) and not has_dense_module(state.fragment_states)
+    return (is_open or isinstance(entry, log.Rollback)) and number not in state.milestones
 
 
 def _totals(state: RunState) -> Credit:

@@ -16,6 +16,7 @@ from decentra.models.hf.card import TrainingRecord
 from decentra.protocol.evaluation import (
     FIRST_FORMAT_WITH_EARLIER_SETS,
     FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES,
+    NO_WEIGHTS,
     PeerEvaluation,
 )
 from decentra.protocol.messages import Role
@@ -83,7 +84,7 @@ def async_record(
     """
     rows: list[tuple[str, ...]] = []
     legends = {LOSSES: None}
-    last_records = list(_last_records(state, evaluations, num_rounds))
+    last_records = list(_last_records(state, evaluations, num_rounds, weights))
     newest_records = [records[-1] for records in last_records]
     merged = {
         item.peer: merge_group(group) for group in group_by_rows(newest_records) for item in group
@@ -129,12 +130,18 @@ def with_previous_losses(
 
 
 def _last_records(
-    state: RunState, evaluations: Sequence[PeerEvaluation], num_rounds: int
+    state: RunState,
+    evaluations: Sequence[PeerEvaluation],
+    num_rounds: int,
+    weights: Digest = NO_WEIGHTS,
 ) -> Iterator[list[PeerEvaluation]]:
     """Yields, for each peer, its last evaluation before each change of its data and its newest."""
     by_name: dict[str, list[PeerEvaluation]] = {}
     for evaluation in evaluations:
         is_earlier = state.is_ancestor(evaluation.branch, evaluation.round, at_round=num_rounds)
+        if weights and evaluation.weights == weights:  # a rollback gives them a later round too
+            evaluation = replace(evaluation, round=num_rounds)
+            is_earlier = True
         if is_earlier and any(_loss_rows(evaluation)):
             by_name.setdefault(evaluation.name, []).append(evaluation)
     for _, records in sorted(by_name.items()):
@@ -248,9 +255,17 @@ def stages_until(state: RunState, num_rounds: int) -> list[str]:
         return []
     sentences = []
     for stage, used in zip(state.stages, compute_usage(state.stages, state.counts), strict=True):
-        first_round = stage.start.num_rounds + 1
-        if first_round + used.num_rounds - 1 > num_rounds >= first_round:
-            sentences.append(f"{stage.describe_usage(used)} These weights are from mid-stage.")
-        elif num_rounds >= first_round:
-            sentences.append(stage.describe_usage(used))
+        start = stage.start.num_rounds
+        end = start + used.num_rounds
+        if num_rounds <= start:
+            continue
+        sentence = stage.describe_usage(used)
+        if any(
+            max(start, point.restored_round) < min(end, point.first_round)
+            for point in state.branch_points
+        ):
+            sentence += " This includes rounds that were rolled back."
+        if num_rounds < end:
+            sentence += " These weights are from mid-stage."
+        sentences.append(sentence)
     return sentences

@@ -90,3 +90,30 @@ def test_the_outcome_follows_the_final_weights_and_not_an_earlier_gain(run):
     evaluate(run, "fred", 10, 4.1)
     end(run)
     assert isinstance(describe_failure(run.coordinator.state, run.log.read()), NoResult)
+
+
+def test_the_final_losses_can_be_read_as_soon_as_the_run_has_ended(run):
+    counters = Counters(held_out_loss=2.0, held_out_weights=run.coordinator.state.weights)
+    run.coordinator.handle(PeerId("dora"), Heartbeat(1, counters), 2.0)
+    assert [record.held_out_loss for record in run.log.read()] == [2.0]
+
+
+def test_the_card_has_the_final_loss_of_weights_that_a_rollback_restored(run):
+    evaluate(run, "dora", 4, 3.0)
+    evaluate(run, "dora", 10, 9.0)
+    state = run.coordinator.state
+    rollback = log.Rollback(((DENSE, fake_digest("5")),), "a spike", restored_round=5)
+    run.coordinator.command(rollback, 2.0)
+    counters = Counters(
+        held_out_loss=2.5,
+        initial_held_out_loss=4.0,
+        held_out_round=10,
+        held_out_weights=state.weights,
+        stats=STATS,
+        branch=1,
+    )
+    run.coordinator.handle(PeerId("dora"), Heartbeat(1, counters), 2.0)
+    assert end(run)["held_out_loss"] == 2.5
+    card = async_record(state, run.log.read(), 5, state.weights)
+    assert card.table[1:] == [("dora", "4.000", "2.500", "5")]
+    assert "No peer has evaluated" not in card.note
