@@ -180,9 +180,11 @@ class HeldOutLosses:
             Whether the weights were swapped. A peer that joins late may be unable to get them.
         """
         self.has_tried_initial = True
+        is_ending = self._session.is_over  # a peer may rejoin only to evaluate the last weights
         with self._session.run_weights(is_initial=True) as has_initial_weights:
             yield has_initial_weights
-        self._wait_for_slice()
+        if not is_ending:  # the wait would finish the session before that evaluation
+            self._wait_for_slice()
 
 
 class EvaluationSchedule:

@@ -12,9 +12,11 @@ from torch import nn
 from decentra.deltas.fragments.flatten import flatten, slot_views
 from decentra.errors import TrainingError
 from decentra.ids import FragmentId, get_experts
+from decentra.ipc.messages import TrainerSchedule
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerProxy, TrainerTotals
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.counting import MAX_SKIPPED_STEPS, TokenCounter
+from tests.support.digests import fake_digest
 from tests.support.in_process_swarm import (
     DEADLINE_S,
     DENSE,
@@ -215,6 +217,27 @@ async def test_the_first_evaluation_is_of_the_initial_weights(tmp_path: Path) ->
         await measuring
         assert (pair.loop.evaluations.initial_loss, pair.loop.evaluations.loss) == (7.0, None)
         assert model.weight.item() == 1.0
+
+
+@in_event_loop
+async def test_a_peer_that_rejoins_an_ending_run_can_evaluate_both_ends(tmp_path: Path) -> None:
+    def evaluate_initial_weights() -> None:
+        assert not pair.loop._session.serve_until(lambda: False)
+        with pair.loop.evaluations.initial_weights():
+            pass
+
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path), total_steps=4) as pair:
+        last = fake_digest("last")
+        pair.proxy.set_schedule(
+            TrainerSchedule(budget_epochs=1, num_rounds=2, weights_to_validate=last, end_reason="x")
+        )
+        measuring = in_thread(evaluate_initial_weights)
+        await pair.proxy.evaluation_requested.wait()
+        await pair.show(7.0)
+        await wait_until(lambda: measuring.done() or pair.proxy.is_finished)
+        assert not pair.proxy.is_finished
+        assert pair.loop.evaluations.is_due
 
 
 @in_event_loop
