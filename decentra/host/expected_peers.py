@@ -12,6 +12,7 @@ from decentra.errors import RejectedPayload
 from decentra.protocol import participation, serialization
 from decentra.protocol.auth.credentials import Token
 from decentra.protocol.bounds import Count, Label
+from decentra.protocol.messages import Role
 from decentra.protocol.run_state import RunState
 from decentra.runs.run_dir import RunDir
 from decentra.storage.files import Folder
@@ -49,13 +50,31 @@ def count_expected(run: RunDir, state: RunState, wall_s: float) -> int:
     """
     if not state.manifest.is_sync or state.may_merge:
         return 0
-    uses = 0
+    counts = []
     for path in run.invitees.glob(f"*{SUFFIX}"):
         with suppress(OSError, RejectedPayload):
             note = serialization.from_bytes(_Note, path.read_bytes())
             is_closed = note.invite in state.revoked | state.closed_invites
             is_usable = not is_closed and not 0 < note.expires_at_s < wall_s
             if is_usable and is_head_count(note.uses, state.manifest):
-                uses = max(uses, note.uses)
-    num_named = sum(bool(participant.invite) for participant in participation.eligible(state))
-    return uses + num_named if uses else 0
+                counts.append(_count_with(note, state))
+    return max(counts, default=0)
+
+
+def _count_with(note: _Note, state: RunState) -> int:
+    """Counts an invite's trainers, and those with personal invites.
+
+    A storage peer or a revoked one has taken a use, so nobody can come in its place.
+    """
+    names = {
+        member.name
+        for member in state.members.values()
+        if member.has_used(note.invite)
+        and member.role is Role.TRAINER
+        and member.peer not in state.revoked
+    }
+    for participant in participation.eligible(state):
+        member = state.find_member(participant.name)
+        if participant.invite or (member is not None and member.rights.is_personal):
+            names.add(participant.name)
+    return len(names) + note.uses - state.invite_uses[note.invite]

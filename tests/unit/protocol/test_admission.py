@@ -4,18 +4,22 @@ from dataclasses import replace
 
 import pytest
 
+from decentra.config import StopSpec
 from decentra.errors import Refused, Revoked
+from decentra.host.expected_peers import count_expected, expect_uses
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log, names
 from decentra.protocol.auth.credentials import Token
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.messages import Role, Share
+from decentra.runs.run_dir import RunDir
 from tests.support.coordinating import (
     ANNA,
     BEN,
     CLEO,
     HOST,
+    admit,
     greet,
     manifest,
     merge,
@@ -128,3 +132,22 @@ def test_no_refusal_suggests_to_invite_a_revoked_peer_again() -> None:
     with pytest.raises(Refused, match="already has a peer named anna") as refusal:
         join(coordinator, BEN, second)
     assert "--replace" not in str(refusal.value)
+
+
+def test_round_1_waits_only_for_trainers_that_a_multi_use_invite_can_still_bring(tmp_path) -> None:
+    rules = manifest().model_copy(update={"mode": "sync", "stop": StopSpec(epochs=1, rounds=3)})
+    coordinator, _ = started(rules)
+    run = RunDir(tmp_path)
+    token = Token(uses=4, expires_at_s=0)
+    expect_uses(run, token)
+    join(coordinator, ANNA, token)
+    join(coordinator, BEN, token)
+    assert count_expected(run, coordinator.state, 0.0) == 4
+
+    admit(coordinator, CLEO, role=Role.STORAGE, rights=token.rights)
+    coordinator.command(log.Revocation(BEN, "out"), 0.0)
+    assert count_expected(run, coordinator.state, 0.0) == 2
+
+    join(coordinator, PeerId("dora"), Token(uses=1, expires_at_s=0))
+    coordinator.command(log.Participant("dora"), 0.0)
+    assert count_expected(run, coordinator.state, 0.0) == 3
