@@ -21,7 +21,7 @@ from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.auth.signed_log import is_signed_stage
 from decentra.protocol.coordination.coordinator import AdminCommand, ParticipantCommand
 from decentra.protocol.messages import RestorePoints, Role
-from decentra.protocol.names import Subject, SubjectKind, is_invite_id, skeleton
+from decentra.protocol.names import Subject, SubjectKind, canonical, is_invite_id
 from decentra.protocol.run_state import RunState
 
 REVOCATION_REASON = "the organiser revoked it"
@@ -201,7 +201,7 @@ class CommandHandler:
         if state.manifest.is_sync:
             trainers = list(state.participants)
         for trainer in trainers:
-            if skeleton(trainer) == skeleton(name):
+            if canonical(trainer) == canonical(name):
                 return trainer
         trainer_list = ", ".join(sorted(trainers)) or "none yet"
         raise Refused(

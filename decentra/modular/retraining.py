@@ -108,7 +108,8 @@ def _add_run(plan: Retraining, run: str, options: list[str], withdrawal: Withdra
         for lost_version in withdrawal.lost
     )
     can_name = len(peers) <= MAX_INVITED_PEERS and not any("," in name for name in peers)
-    is_invited = bool(peers) and is_known and can_name
+    are_distinct = len(set(map(names.skeleton, peers))) == len(peers)  # as one run's names must be
+    is_invited = bool(peers) and is_known and can_name and are_distinct
     plan.add("init", run, *options, *(["--peers", len(peers)] if is_invited else []))
     plan.add("host", run, *(["--invite", ",".join(peers)] if is_invited else []))
     plan.add("pull", run, f"{run}-model")

@@ -264,13 +264,12 @@ def _check_single_process(
 
 def _unique_name(state: RunState, applicant: Applicant) -> str:
     """Returns an unused, permanent name for a new peer. Raises `Refused` if there is none."""
-    invited = {names.skeleton(name): name for name in state.participants}
-    requested = invited.get(names.skeleton(applicant.name), applicant.name)
-    for name in names.candidates(requested, applicant.peer):
-        existing = state.participants.get(name)
+    invited = {names.skeleton(name): each for name, each in state.participants.items()}
+    for name in names.candidates(applicant.name, applicant.peer):
+        existing = invited.get(names.skeleton(name))
         is_reserved = (
             existing and existing.invite != applicant.rights.invite and not applicant.is_named
         )
         if state.find_member(name) is None and not is_reserved:
-            return name
+            return name if existing is None else existing.name
     raise Refused(f"the name {applicant.name!r} is taken; choose another one with --name")
