@@ -10,7 +10,11 @@ from decentra.config import Manifest, PeerConfig
 from decentra.data.files import split_location
 from decentra.errors import ConfigError
 from decentra.hub.sanitiser import PARENTS_FILE
-from decentra.models.ancestry.record import Ancestry
+from decentra.models.ancestry.record import Ancestry, Version
+from decentra.protocol.auth.keys import load_key
+from decentra.protocol.names import pseudonym
+from decentra.runs.cache import peers_folder
+from decentra.runs.peer_state import KEY_FILE
 
 # Peers of earlier runs may upgrade in mid-run, and must be able to continue with the same command.
 FIRST_FORMAT_WITH_EARLIER_ROWS = 15
@@ -29,19 +33,19 @@ def check_earlier_rows(manifest: Manifest, folder: Path, peer: PeerConfig) -> No
         ConfigError: The peer has trained an ancestor of the model, and leaves those rows out.
     """
     is_checked = manifest.format >= FIRST_FORMAT_WITH_EARLIER_ROWS and not peer.accept_forgetting
-    if not (is_checked and PARENTS_FILE in manifest.files and peer.name and peer.data):
+    if not (is_checked and PARENTS_FILE in manifest.files and peer.data):
         return
     parents = Ancestry.parse((folder / PARENTS_FILE).read_bytes(), f"the run's {PARENTS_FILE}")
     trained = [
         version
         for version in parents.versions
-        if version.has_contributor(peer.name) and not version.has_public_data
+        if _has_trained(peer, version) and not version.has_public_data
     ]
     if not trained:
         return
     introduction = (
-        f"{peer.name} has trained '{trained[-1].name}', an earlier version of this model. Without "
-        "those rows, the model forgets much of what it learned from them."
+        f"{peer.name or 'This peer'} has trained '{trained[-1].name}', an earlier version of this "
+        "model. Without those rows, the model forgets much of what it learned from them."
     )
     locations = [location for earlier_set in peer.earlier for location in earlier_set.data]
     if not locations:
@@ -56,6 +60,19 @@ def check_earlier_rows(manifest: Manifest, folder: Path, peer: PeerConfig) -> No
                 "--data. If your data has these rows already, or to go on without them, add "
                 f"{WAIVER}"
             )
+
+
+def _has_trained(peer: PeerConfig, version: Version) -> bool:
+    """Returns whether a version lists the peer, by its name or by its pseudonym in that run."""
+    if peer.name:
+        return version.has_contributor(peer.name)
+    if version.run is None:
+        return False
+    try:
+        key = load_key(peers_folder(version.run) / peer.peer_name / KEY_FILE)
+    except ConfigError:  # it has not joined that run from here
+        return False
+    return version.has_contributor(pseudonym(key.peer_id))
 
 
 def _contains(outer: str | Path, inner: str | Path) -> bool:

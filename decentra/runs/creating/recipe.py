@@ -336,11 +336,17 @@ def _with_recorded_arguments(
     inherited = {
         key: value for key, value in recorded.items() if value is not None and key not in given
     }
-    if not inherited or read_parents([], previous).newest.is_from_pretraining != is_pretraining:
+    if not inherited or _was_pretrained_last(previous) != is_pretraining:
         return dict(settings)
     options = " ".join(f"--sft {key}={json.dumps(value)}" for key, value in inherited.items())
     activity.print_line(f"as in the previous version, the run uses {options}")
     return merge_settings({"sft": inherited}, settings)
+
+
+def _was_pretrained_last(model: Path) -> bool:
+    """Returns whether a model's latest training was pretraining. Model tools train nothing."""
+    trained = [each for each in read_parents([], model).versions if each.origin in ("run", "train")]
+    return bool(trained) and trained[-1].is_from_pretraining
 
 
 def _describe_tokenizer(files: Mapping[str, bytes | Path]) -> dict[str, str]:

@@ -5,17 +5,24 @@ import torch
 import transformers
 
 from decentra import Swarm
+from decentra.cli.joining.show import _current_settings
 from decentra.config import Manifest, PeerConfig
 from decentra.errors import ConfigError
 from decentra.hub.sanitiser import PARENTS_FILE
 from decentra.models.ancestry.folders import write_ancestry
 from decentra.models.ancestry.record import Ancestry, Version
 from decentra.models.hf.row_arguments import write_row_arguments
+from decentra.protocol.auth.keys import Keypair, save_key
+from decentra.protocol.names import pseudonym
+from decentra.protocol.run_state import RunState
 from decentra.runs.creating.recipe import create_run
 from decentra.runs.earlier_rows import check_earlier_rows
+from decentra.runs.peer_state import KEY_FILE, state_dir
 from decentra.runs.run_dir import RunDir
 from tests.support.digests import fake_digest
 from tests.support.pretrained import pretrained
+
+KEY = Keypair.generate()
 
 
 @pytest.mark.slow_variants
@@ -31,9 +38,21 @@ def test_the_recorded_row_arguments_are_inherited(tmp_path, was_pretraining, giv
     assert (sft["max_length"], sft.get("assistant_only_loss")) == expected
 
 
+def test_a_model_tool_does_not_turn_the_pretraining_window_into_a_row_length(tmp_path):
+    previous = pretrained(tmp_path / "merged", "llama")
+    write_row_arguments(previous, {"max_length": 48})
+    parents = Ancestry((Version(origin="run", is_pretraining=True),))
+    write_ancestry(previous, parents, Version(origin="merge"))
+    assert create_run(tmp_path / "run", str(previous)).sft["max_length"] is None
+
+
 def check(tmp_path, name="ada", has_public_data=False, run_format=None, **options):
     version = Version(
-        origin="run", name="v1", contributors=("Ada",), has_public_data=has_public_data
+        origin="run",
+        name="v1",
+        run=fake_digest(str(tmp_path)),
+        contributors=("Ada", pseudonym(KEY.peer_id)),
+        has_public_data=has_public_data,
     )
     (tmp_path / PARENTS_FILE).write_bytes(Ancestry((version,)).to_bytes())
     manifest = Manifest(name="v2", files={PARENTS_FILE: (fake_digest("parents"),)})
@@ -70,6 +89,15 @@ def test_other_peers_may_join(tmp_path, options):
     assert check(tmp_path, **options) is None
 
 
+def test_a_peer_without_a_name_is_recognised_by_its_key_of_the_earlier_run(tmp_path):
+    assert check(tmp_path, name=None) is None
+    folder = state_dir(fake_digest(str(tmp_path)), PeerConfig())
+    folder.mkdir(parents=True)
+    save_key(folder / KEY_FILE, KEY)
+    with pytest.raises(ConfigError, match="This peer has trained 'v1'"):
+        check(tmp_path, name=None)
+
+
 def test_a_custom_run_has_the_licence_and_the_step_size_of_its_pretrained_model(tmp_path):
     base = pretrained(tmp_path / "base", "llama")
     (base / "README.md").write_text("---\nlicense: cc-by-nc-4.0\n---\n")
@@ -84,3 +112,7 @@ def test_the_default_licence_of_earlier_releases_was_chosen_by_nobody():
     assert Manifest(name="old", format=14).chosen_licence is None
     assert Manifest(name="old", format=14, licence="mit").chosen_licence == "mit"
     assert Manifest(name="new", licence="Apache-2.0").chosen_licence == "Apache-2.0"
+
+
+def test_show_does_not_state_that_default_licence():
+    assert _current_settings(RunState(Manifest(name="old", format=14))).licence == "unknown"
