@@ -99,10 +99,13 @@ def is_chat(value: Any) -> bool:
 def looks_like_chat(text: str) -> bool:
     """Returns whether a text starts like one or more messages, in JSON or Python's notation."""
     start = _STRUCTURE_START.match(text)
-    role = start and _CONTENT_ENTRY.search(text) and _ROLE_ENTRY.search(text)
-    if not (start and role):
+    if not (start and _CONTENT_ENTRY.search(text)):
         return False
-    return _clean_role(role[2]) in KNOWN_ROLES or bool(start[1] and role[1] == "role")
+    roles = _ROLE_ENTRY.findall(text)
+    if not start[1]:
+        return bool(roles) and _clean_role(roles[0][1]) in KNOWN_ROLES
+    # Lists of emails or payments have the key "from" too.
+    return any(key == "role" or _clean_role(role) in KNOWN_ROLES for key, role in roles)
 
 
 def _looks_like_parts(text: str) -> bool:

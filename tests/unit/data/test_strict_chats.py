@@ -256,6 +256,12 @@ def test_a_list_with_a_sender_is_not_a_chat():
     assert normalize_row({"prompt": prompt, "completion": "0xab"}, "").question == prompt
 
 
+def test_a_chat_in_a_table_may_begin_with_an_unknown_role(tmp_path):
+    chat = [{"from": "customer", "value": "Full?"}, {"from": "gpt", "value": "Yes."}]
+    (row,) = read(write_csv(tmp_path / "a.csv", {"conversations": json.dumps(chat)}))
+    assert row.answer == "Yes."
+
+
 @pytest.mark.parametrize(
     "cell",
     [{"from": "gpt", "value": "Yes."}, [{"id": 1} | ANSWER], [{"type": "text", "text": "Yes."}]],
