@@ -72,7 +72,7 @@ class Version(BaseModel):
         has_public_data: Whether that run had a public dataset.
         is_pretraining: Whether that run was a pretraining run.
         contributors: The peers whose training is in this version, not counting its ancestors.
-        revoked: The contributors that the run's organiser had revoked.
+        revoked: The contributors, also of its ancestors, that the run's organiser had revoked.
         is_unattributed: Whether the only contributor is the name of a folder, because
             `decentra train` was not given a name.
         private_contributors: Further contributors, as the results of `hash_contributor`.

@@ -67,11 +67,11 @@ class Withdrawal:
 
     @property
     def revoked_peers(self) -> list[str]:
-        """Those `remaining_peers` that were revoked in the last version that they trained."""
+        """Those `remaining_peers` that were revoked in the last version that names them."""
         is_revoked = {
             canonical(name): name in version.revoked
             for version in self.lost
-            for name in version.contributors
+            for name in (*version.contributors, *version.revoked)
         }
         return [name for name in self.remaining_peers if is_revoked[canonical(name)]]
 

@@ -58,7 +58,7 @@ def make_run_version(
         is_pretraining=manifest.is_pretraining,
         has_public_data=manifest.dataset is not None,
         contributors=tuple(map(public, contributors)),
-        revoked=tuple(map(public, sorted(revoked_names(state).intersection(contributors)))),
+        revoked=tuple(map(public, sorted(revoked_names(state))[:MAX_CONTRIBUTORS])),
         reset=tuple(public(name) for name in contributors if name in reset),
         joined_after={name: last for name, last in last_absent.items() if last in kept_rounds},
         is_complete=len(contributors) == len(first_rounds),
@@ -112,7 +112,11 @@ def write_run_ancestry(
     if parents is None:
         base = Version(origin="unknown", hub=manifest.hub)
         parents = Ancestry((base,) if manifest.hub else ())
-    write_ancestry(folder, parents, version)
+    # A revoked peer without training in this version matters only if it has trained an ancestor.
+    versions = (*parents.versions, version)
+    known = {names.canonical(name) for each in versions for name in each.contributors}
+    revoked = tuple(name for name in version.revoked if names.canonical(name) in known)
+    write_ancestry(folder, parents, version.model_copy(update={"revoked": revoked}))
 
 
 def _recorded_parents(files: Mapping[str, bytes]) -> Ancestry | None:

@@ -139,11 +139,12 @@ def test_a_name_that_an_earlier_release_concealed_is_still_found() -> None:
     assert statuses(ancestry, "Alice") == ["unaffected", "unknown"]
 
 
-def test_retraining_invites_no_revoked_peer(tmp_path, monkeypatch) -> None:
+@pytest.mark.parametrize("contributors", [("anna", "mallory"), ("anna",)])
+def test_retraining_invites_no_revoked_peer(tmp_path, monkeypatch, contributors) -> None:
     monkeypatch.chdir(tmp_path)
     base = Ancestry((BASE.newest.model_copy(update={"hub": f"owner/base@{'a' * 40}"}),))
     first = child(base, "v1", "anna", "ben", "mallory")
-    second = child(first, "v2", "anna", "mallory", revoked=("mallory",))
+    second = child(first, "v2", *contributors, revoked=("mallory",))
     plan = plan_retraining(tmp_path / "v2", plan_withdrawal(second, ["ben"]))
     assert any(command.endswith("--invite anna") for command in plan.commands)
     assert not any("mallory" in command for command in plan.commands)
