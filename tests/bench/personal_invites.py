@@ -12,6 +12,8 @@ from tests.bench.measure import make_parser, print_result
 from tests.support.attacks import Attack
 from tests.support.classifier_group import ALL, HIGH, LOW, Group
 
+# With SGD, the high rate gives non-finite weights, which a peer never sends.
+PAIR = Group([ALL] * 2, [300] * 2, uses_adam=True)
 GROUPS = {
     "other_classes": Group([HIGH, LOW, LOW], [300] * 3),
     "other_classes_converged": Group([HIGH, LOW, LOW], [3000] * 3),
@@ -21,9 +23,9 @@ GROUPS = {
     "reversed_10": Group([ALL] * 4, [300] * 4, attack=Attack("reversed", scale=10)),
     "reversed_100": Group([ALL] * 4, [300] * 4, attack=Attack("reversed", scale=100)),
     "noise_100": Group([ALL] * 4, [300] * 4, attack=Attack("random", scale=100)),
-    "pair": Group([ALL] * 2, [300] * 2),
-    "pair_high_lr": Group([ALL] * 2, [300] * 2, lr_factor=100),
-    "pair_low_lr": Group([ALL] * 2, [300] * 2, lr_factor=0.01),
+    "pair": PAIR,
+    "pair_high_lr": replace(PAIR, lr_factor=100),
+    "pair_low_lr": replace(PAIR, lr_factor=0.01),
 }
 
 

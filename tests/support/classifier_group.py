@@ -41,6 +41,7 @@ class Group:
     lr_factor: float = 1.0  # of the last peer
     uses_adam: bool = False
     make_model: Callable[[], nn.Module] = make_mlp
+    experts: str | None = None
 
     def accuracies(self, seed: int) -> Tensor:
         """Returns the final accuracy on each peer's classes, in percent."""
@@ -66,7 +67,12 @@ class Group:
         with TemporaryDirectory() as folder:
             settings = {"outer": {"clipping": self.is_clipped}}
             decentra.Swarm.create(
-                folder, model, mode=self.mode, rounds=NUM_ROUNDS, settings=settings
+                folder,
+                model,
+                mode=self.mode,
+                rounds=NUM_ROUNDS,
+                experts=self.experts,
+                settings=settings,
             )
             run = RunDir(Path(folder))
             manifest = run.manifest()

@@ -105,6 +105,8 @@ class OutlierBound:
         deltas: Mapping[PeerId, DecodedPacket],
         steps: Mapping[PeerId, float],
         plausible_step: float | None = None,
+        *,
+        has_other_peers: bool = False,
     ) -> dict[PeerId, float]:
         """Records a round's deltas, and returns each one's factor s, which is 1 within the limit.
 
@@ -114,6 +116,8 @@ class OutlierBound:
                 error of earlier ones. It is bounded, but is no reference for the others.
             plausible_step: The RMS by which a healthy optimizer step may change the weights. By
                 default, it is estimated from the width of the part's layers.
+            has_other_peers: Whether other peers may train the model without sending this part. A
+                delta that cannot be compared is then bounded as if theirs were tiny.
         """
         tensor_sizes = [slot.size for slot in self.part.slots]
         sizes = {peer: _Size(deltas[peer].norms(tensor_sizes), steps[peer]) for peer in deltas}
@@ -129,6 +133,9 @@ class OutlierBound:
         for peer, size in sizes.items():
             others = [other for other in ranked if other != peer]
             if not others:
+                if has_other_peers:
+                    idle = _Size(torch.full_like(size.norms_T, TINY), size.num_steps)
+                    scales[peer] = self._scale(size, idle, 1, plausible_step)
                 continue
             usual = _at_steps(self._sizes[others[len(others) // 2]], size.num_steps)
             scales[peer] = self._scale(size, usual, len(others), plausible_step)

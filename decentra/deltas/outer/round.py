@@ -33,7 +33,7 @@ from decentra.deltas.outer.encoding import EncodedUpdate, encode_update
 from decentra.deltas.outer.optimizers import Mean, OuterOptimizer, PeerDelta
 from decentra.deltas.outer.outliers import NOTABLE_FRACTION, OutlierBound
 from decentra.deltas.outer.slices import SliceDelta, clip_factors, protected_fractions
-from decentra.ids import BUFFER_MODULES, PeerId
+from decentra.ids import BUFFER_MODULES, PeerId, get_experts
 
 
 @dataclass(frozen=True)
@@ -235,7 +235,9 @@ def _bound_outliers(
     """Lowers the scale factors and weights of the deltas that exceed the limit of `outliers`."""
     manifest = current.manifest
     steps: Mapping[PeerId, float]
+    has_other_peers = bool(get_experts(current.fragment.module))
     if isinstance(current.bounds, SliceRound):
+        has_other_peers |= len(current.bounds.steps) > 1
         established = current.bounds.established
         bounds = [OutlierBound(part, set(established)) for part in current.fragment.parts]
         steps = current.bounds.uncapped_steps(manifest.stop.num_sync_rounds)
@@ -247,7 +249,12 @@ def _bound_outliers(
         peer: split_into_parts(delta.delta, current.fragment) for peer, delta in deltas.items()
     }
     scales_by_part = [
-        bound.scales({peer: parts[peer][index] for peer in deltas}, steps, plausible_step)
+        bound.scales(
+            {peer: parts[peer][index] for peer in deltas},
+            steps,
+            plausible_step,
+            has_other_peers=has_other_peers,
+        )
         for index, bound in enumerate(bounds)
     ]
 

@@ -51,6 +51,15 @@ def test_equal_deltas_and_a_single_one_pass_at_any_size():
     assert scales_of({"ada": 1e3 * noise(0), "ben": 1e3 * noise(1)}) == {"ada": 1, "ben": 1}
 
 
+def test_a_delta_without_a_reference_is_bounded_if_other_peers_train_the_model():
+    def scale(factor):
+        packet = DecodedPacket(SIZE, segments=((0, factor * noise(0)),))
+        return make_bound().scales({"ada": packet}, {"ada": 1}, STEP, has_other_peers=True)["ada"]
+
+    assert scale(9) == 1
+    assert scale(100) == pytest.approx(0.1, rel=0.05)
+
+
 def test_more_steps_allow_a_longer_delta():
     deltas = {"ada": noise(0), "ben": 20 * noise(1)}
     assert scales_of(deltas)["ben"] < 0.3

@@ -79,6 +79,30 @@ def test_a_peer_with_tiny_deltas_does_not_throttle_the_other(mode: Mode) -> None
     assert pair.accuracies(seed=0)[0] > unclipped.accuracies(seed=0)[0] - 1
 
 
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_a_mistaken_peer_is_bounded_in_the_experts_that_only_it_trains(mode: Mode) -> None:
+    pair = Group([ALL] * 2, [300] * 2, mode, uses_adam=True, make_model=Moe, experts="experts")
+    mistaken = replace(pair, lr_factor=100)
+    assert mistaken.accuracies(seed=0)[0] > pair.accuracies(seed=0)[0] - 12
+
+
+class Moe(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.up = nn.Linear(32, 64)
+        self.router = nn.Linear(64, 4)
+        self.experts = nn.ModuleList(
+            nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 64)) for _ in range(4)
+        )
+        self.head = nn.Linear(64, 10)
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        hidden = self.up(inputs)
+        gates = self.router(hidden).softmax(-1)
+        outputs = torch.stack([expert(hidden) for expert in self.experts], dim=1)
+        return self.head(hidden + (gates[..., None] * outputs).sum(1))
+
+
 def make_linear() -> nn.Module:
     return nn.Linear(32, 10)
 
