@@ -111,21 +111,28 @@ def read_tensor(model: nn.Module, name: str) -> Tensor:
     return tensor.detach().cpu()
 
 
-def _save_pretrained(model: PreTrainedModel, save_directory: str | Path, **_ignored: Any) -> None:
-    """Saves the model as a standard Hugging Face checkpoint.
-
-    This function replaces `save_pretrained`, which would write the per-expert tensor names.
+def check_savable(model: nn.Module, remedy: str = "") -> None:
+    """Checks that `save_pretrained` would write the run's weights.
 
     Raises:
-        ConfigError: Some experts are frozen copies in fewer bits, so the checkpoint would silently
-            differ from the run's model.
+        ConfigError: It would include experts that are frozen copies in fewer bits.
     """
+    if getattr(vars(model).get("save_pretrained"), "func", None) is not _save_pretrained:
+        return  # such as an adapter, which is saved without its base model
     matrices = named_projections(model).values()
     if bits := [each.frozen_bits for each in matrices if each.is_frozen and each.frozen_bits < 32]:
         raise ConfigError(
             f"this peer has other peers' experts only in {min(bits)} bits, so it cannot save the "
-            "run's model. 'decentra pull INVITE FOLDER' exports it exactly"
+            f"run's model. {remedy}'decentra pull INVITE FOLDER' exports it exactly"
         )
+
+
+def _save_pretrained(model: PreTrainedModel, save_directory: str | Path, **_ignored: Any) -> None:
+    """Saves the model as a standard Hugging Face checkpoint.
+
+    This function replaces `save_pretrained`, which would write the per-expert tensor names.
+    """
+    check_savable(model)
     folder = Path(save_directory)
     folder.mkdir(parents=True, exist_ok=True)
     write_model(folder, model.config, partial(read_tensor, model))

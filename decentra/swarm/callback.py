@@ -23,6 +23,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 lazy from transformers import Trainer
 
 from decentra.errors import ConfigError
+from decentra.models.building import check_savable
 from decentra.swarm.counting import get_length
 from decentra.swarm.order import sampler_owner
 from decentra.swarm.resuming import resume_rows, resume_schedule, steps_per_epoch
@@ -139,16 +140,18 @@ class SwarmCallback(TrainerCallback):
         )
 
         self._first_step = None
-        if self.swarm.is_sync and options["total_steps"] and not self.swarm.is_over:
-            self._first_step = self.swarm.next_step
-            step = self._first_step % state.max_steps  # `decentra resume` repeats the schedule
-            try:
+        try:
+            if args.save_strategy != "no":  # the first checkpoint may be hours away
+                check_savable(kwargs["model"], "Set save_strategy to 'no'. ")
+            if self.swarm.is_sync and options["total_steps"] and not self.swarm.is_over:
+                self._first_step = self.swarm.next_step
+                step = self._first_step % state.max_steps  # `decentra resume` repeats the schedule
                 seed, needs_order = self.swarm.seed, self.swarm.needs_order
                 resume_rows(step, args, state, loader, seed, needs_order=needs_order)
                 resume_schedule(step, state, kwargs["lr_scheduler"])
-            except ConfigError:
-                self.swarm.leave()
-                raise
+        except ConfigError:
+            self.swarm.leave()
+            raise
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

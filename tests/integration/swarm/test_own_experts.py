@@ -14,7 +14,7 @@ from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import build_layout
 from decentra.errors import ConfigError
 from decentra.ids import FragmentId, is_trained
-from decentra.models.building import build_empty
+from decentra.models.building import build_empty, check_savable
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.moe.experts import named_projections
@@ -146,3 +146,6 @@ async def test_rounded_copies_are_not_saved_as_the_runs_model(bits: int, tmp_pat
         with pytest.raises(ConfigError, match=f"only in {bits} bits.*decentra pull"):
             peer.model.save_pretrained(tmp_path / "saved")
         assert not (tmp_path / "saved").exists()
+        with pytest.raises(ConfigError, match="Set save_strategy"):
+            check_savable(peer.model, "Set save_strategy. ")
+        check_savable(torch.nn.Sequential(peer.model))  # a wrapper decides what it saves
