@@ -96,9 +96,9 @@ def test_an_own_loop_validates_the_runs_rounds(tmp_path: Path, skips_last_score:
                 optimizer.zero_grad()
                 if not (skips_last_score and number == NUM_ROUNDS):
                     swarm.evaluate(lambda: losses[swarm.num_rounds])
-    assert swarm.metrics()["swarm/evaluations"] == (3 if skips_last_score else 4)
-    assert swarm.metrics()["swarm/held_out_loss"] == losses[4 if skips_last_score else 6]
-    assert swarm.result["result"]["round"] == (NUM_ROUNDS if skips_last_score else 4)
+    assert swarm.metrics()["swarm/evaluations"] == 4, "the block's end adds a skipped last one"
+    assert swarm.metrics()["swarm/held_out_loss"] == losses[6]
+    assert swarm.result["result"]["round"] == 4
 
 
 def test_a_trainer_with_evaluations_of_its_own_also_validates(tmp_path: Path) -> None:

@@ -40,8 +40,9 @@ def test_a_resume_with_new_data_reports_old_and_new_rows(tmp_path: Path) -> None
     (earlier,) = anna["earlier_sets"]
     first_loss = first["held_out_loss"]
     assert anna["previous"][0]["loss"] == first_loss
-    assert earlier["initial_loss"] == pytest.approx(first_loss, rel=1e-4), "same rows and weights"
-    assert anna["initial_loss"] != pytest.approx(first_loss, rel=1e-4)
+    initial_loss = pytest.approx(first["initial_held_out_loss"], rel=1e-4)
+    assert earlier["initial_loss"] == initial_loss, "same rows and weights"
+    assert anna["initial_loss"] != initial_loss
     assert "anna/v1" in status["headline"]
     assert "held_out_loss/v1" in text
     card = (Path(second["model"]) / "README.md").read_text()

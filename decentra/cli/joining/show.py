@@ -44,7 +44,6 @@ lazy from decentra.deltas.fragments.layout import Layout
 lazy from decentra.deltas.fragments.unshared import describe_names, to_patterns
 lazy from decentra.devices.forecast import forecast_resources
 lazy from decentra.ids import BUFFER_MODULES
-lazy from decentra.models.hf.card import UNKNOWN_LICENCE
 lazy from decentra.protocol.auth.invite import Invite, is_invite
 lazy from decentra.protocol.removal import describe_withdrawal, withdrawal_report
 lazy from decentra.protocol.run_state import RunState
@@ -176,8 +175,7 @@ def _current_settings(state: RunState) -> Manifest:
     """Returns the manifest with the budget, learning rate and dataset of the current stage."""
     staged = state.staged_manifest
     stop = staged.stop.model_copy(update={"peers": state.manifest.stop.peers})
-    licence = staged.chosen_licence or UNKNOWN_LICENCE
-    return staged.model_copy(update={"stop": stop, "dataset": state.dataset, "licence": licence})
+    return staged.model_copy(update={"stop": stop, "dataset": state.dataset})
 
 
 def _describe_stage(state: RunState) -> dict[str, str]:

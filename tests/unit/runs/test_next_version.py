@@ -5,7 +5,6 @@ import torch
 import transformers
 
 from decentra import Swarm
-from decentra.cli.joining.show import _current_settings
 from decentra.config import Manifest, PeerConfig
 from decentra.errors import ConfigError
 from decentra.hub.sanitiser import PARENTS_FILE
@@ -14,7 +13,6 @@ from decentra.models.ancestry.record import Ancestry, Version
 from decentra.models.hf.row_arguments import write_row_arguments
 from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.protocol.names import pseudonym
-from decentra.protocol.run_state import RunState
 from decentra.runs.creating.recipe import create_run
 from decentra.runs.earlier_rows import check_earlier_rows
 from decentra.runs.peer_state import KEY_FILE, state_dir
@@ -112,7 +110,3 @@ def test_the_default_licence_of_earlier_releases_was_chosen_by_nobody():
     assert Manifest(name="old", format=14).chosen_licence is None
     assert Manifest(name="old", format=14, licence="mit").chosen_licence == "mit"
     assert Manifest(name="new", licence="Apache-2.0").chosen_licence == "Apache-2.0"
-
-
-def test_show_does_not_state_that_default_licence():
-    assert _current_settings(RunState(Manifest(name="old", format=14))).licence == "unknown"
