@@ -492,6 +492,7 @@ class SimulatedSwarm:
             limit=limits.get_limit(manifest, history.logged),
             allowed=self._allowed,
             personal=self._personal,
+            num_trainers=len(self._peers),
             slow=self._plan.slow.trainers,
             active_fraction=pacing.active_fraction(
                 self._plan, deltas, self._get_trainers(fragment)

@@ -13,6 +13,7 @@ from decentra.ids import FragmentId, PeerId, compute_digest, get_fragment_module
 from decentra.monitoring.status import build_status
 from decentra.protocol import limits, log
 from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.diagnostics import MIN_JUDGED_DELTAS
 from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import DeltaId, Diagnostics, IncludedDelta, UpdateReport
@@ -156,11 +157,13 @@ def test_a_claim_of_tokens_does_not_end_the_run() -> None:
 
 def test_status_names_a_peer_whose_deltas_are_clipped() -> None:
     coordinator = with_hostile_peer(*HONEST)
-    delta_id = DeltaId("p", 1, term_id=coordinator.state.term.id)
-    included = tuple(
-        IncludedDelta(peer, delta_id, 5, is_clipped=peer == MALLORY) for peer in (MALLORY, *HONEST)
-    )
-    submit(coordinator, report(coordinator, 1, included=included))
+    for number in range(1, MIN_JUDGED_DELTAS + 1):
+        delta_id = DeltaId("p", number, term_id=coordinator.state.term.id)
+        included = tuple(
+            IncludedDelta(peer, delta_id, 5, is_clipped=peer == MALLORY)
+            for peer in (MALLORY, *HONEST)
+        )
+        submit(coordinator, report(coordinator, number, included=included))
     diagnostics = Diagnostics(clipped=coordinator.clipping.fractions())
     status = build_status(RunStatus(coordinator.state, coordinator.views.complete(), diagnostics))
     assert "mallory (100%)" in status["clipping"]

@@ -116,8 +116,8 @@ class OutlierBound:
                 error of earlier ones. It is bounded, but is no reference for the others.
             plausible_step: The RMS by which a healthy optimizer step may change the weights. By
                 default, it is estimated from the width of the part's layers.
-            has_other_peers: Whether other peers may train the model without sending this part. A
-                delta that cannot be compared is then bounded as if theirs were tiny.
+            has_other_peers: Whether the run has other trainers. If none has sent this part, a delta
+                is then bounded as if theirs were tiny.
         """
         tensor_sizes = [slot.size for slot in self.part.slots]
         sizes = {peer: _Size(deltas[peer].norms(tensor_sizes), steps[peer]) for peer in deltas}

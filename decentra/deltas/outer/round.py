@@ -33,7 +33,7 @@ from decentra.deltas.outer.encoding import EncodedUpdate, encode_update
 from decentra.deltas.outer.optimizers import Mean, OuterOptimizer, PeerDelta
 from decentra.deltas.outer.outliers import NOTABLE_FRACTION, OutlierBound
 from decentra.deltas.outer.slices import SliceDelta, clip_factors, protected_fractions
-from decentra.ids import BUFFER_MODULES, PeerId, get_experts
+from decentra.ids import BUFFER_MODULES, PeerId
 
 
 @dataclass(frozen=True)
@@ -76,6 +76,7 @@ class Round:
         limit: The maximum norm of the update. The host rejects a larger update.
         allowed: The peers that the organiser has exempted from clipping.
         personal: The peers that joined with a personal (single-use) invite.
+        num_trainers: The number of trainers that have joined the run, whatever they train.
         slow: The trainers that the host has classified as slow.
         active_fraction: The fraction of trainers scheduled for this round (partial participation).
         residual: The encoded compression error of the previous update, for error feedback.
@@ -89,6 +90,7 @@ class Round:
     limit: Magnitude | None = None
     allowed: Collection[PeerId] = ()
     personal: Collection[PeerId] = ()
+    num_trainers: int = 1
     slow: Collection[PeerId] = ()
     active_fraction: float = 1.0
     residual: bytes = b""
@@ -235,9 +237,7 @@ def _bound_outliers(
     """Lowers the scale factors and weights of the deltas that exceed the limit of `outliers`."""
     manifest = current.manifest
     steps: Mapping[PeerId, float]
-    has_other_peers = bool(get_experts(current.fragment.module))
     if isinstance(current.bounds, SliceRound):
-        has_other_peers |= len(current.bounds.steps) > 1
         established = current.bounds.established
         bounds = [OutlierBound(part, set(established)) for part in current.fragment.parts]
         steps = current.bounds.uncapped_steps(manifest.stop.num_sync_rounds)
@@ -253,7 +253,7 @@ def _bound_outliers(
             {peer: parts[peer][index] for peer in deltas},
             steps,
             plausible_step,
-            has_other_peers=has_other_peers,
+            has_other_peers=current.num_trainers > 1,
         )
         for index, bound in enumerate(bounds)
     ]

@@ -227,6 +227,7 @@ class Reducer:
             limit=limits.get_limit(view.state.staged_manifest, fragment_state),
             allowed=view.state.allowed_peers(),
             personal=view.state.personal_peers(),
+            num_trainers=view.state.count_trainers(),
             slow=view.plan.slow.trainers,
             active_fraction=selected.active_fraction,
             state_SN=state_SN,

@@ -512,13 +512,13 @@ def test_a_run_that_memorises_trains_on_its_earlier_sets(run: Run, tmp_path: Pat
 def test_earlier_text_needs_the_windows_of_the_previous_version(tmp_path: Path) -> None:
     previous = save_adapter(pretrained(tmp_path / "source"))
     write_row_arguments(previous, {"max_length": 64})
-    run = fetch(finetuning_run(tmp_path, previous))
+    run = fetch(finetuning_run(tmp_path, previous, settings={"sft": {"max_length": 128}}))
     text = write_jsonl(tmp_path / "text.jsonl", [{"text": str(list(range(5000)))}])
-    with pytest.raises(ConfigError, match=r"uses 1024.*--sft max_length=64"):
+    with pytest.raises(ConfigError, match=r"uses 128.*--sft max_length=64"):
         prepare_version(run, text, earlier_data=(f"v1={text}",))
     earlier = [EarlierData("v1", (str(text),))]
     assert run.prepare_rows([text], {"max_length": 64}, earlier=earlier).earlier_sets
-    same = fetch(finetuning_run(tmp_path / "same", previous, settings={"sft": {"max_length": 64}}))
+    same = fetch(finetuning_run(tmp_path / "same", previous))
     assert prepare_version(same, text, earlier_data=(f"v1={text}",)).earlier_sets
 
     chats = write_jsonl(tmp_path / "chats.jsonl", numbered_chats(60))
