@@ -6,6 +6,7 @@ Shapes: N elements of a fragment.
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import product
 
 import torch
 from torch import Tensor
@@ -28,12 +29,13 @@ class _Account:
 
     Attributes:
         merged: The deltas in the log, by their sequence numbers.
-        lost: The deltas in entries that the host lost for good.
+        lost: The deltas in entries that the host lost for good. If two hosts each merged a delta
+            and lost it, it has a value for each, because they may have clipped it differently.
         newest_step_share: The share of its newest delta that the log has.
     """
 
     merged: dict[int, Tensor] = field(default_factory=dict)
-    lost: dict[int, Tensor] = field(default_factory=dict)
+    lost: dict[int, list[Tensor]] = field(default_factory=dict)
     newest_step_share: float = 1.0
 
 
@@ -64,7 +66,8 @@ class _Books:
         for entry in lost_entries:
             for peer, fragment, delta in delta_status.iter_merged_deltas(entry):
                 account = self.accounts[delta.process, fragment]
-                account.lost[delta.sequence_number] = self._decode(peer, fragment, delta)
+                values = account.lost.setdefault(delta.sequence_number, [])
+                values.append(self._decode(peer, fragment, delta).double())
             self.unknown |= self.reset | _reset_fragments(entry)
 
     def _book(self, entry: log.Entry) -> None:
@@ -116,8 +119,8 @@ def _check_account(
     ledger = process.trainer.ledgers[fragment]
     account = books.accounts[process.process, fragment]
     lost = [
-        delta_N
-        for sequence_number, delta_N in account.lost.items()
+        values
+        for sequence_number, values in account.lost.items()
         if sequence_number not in account.merged
     ]
     if fragment in books.unknown or (lost and process.has_crashed):
@@ -138,8 +141,9 @@ def _check_account(
         return
     # Only the deltas in lost entries may be missing, except one whose merge the peer never saw.
     missing_N = ledger.total_N - counted_N - unsent_N
-    lost_N = sum(lost, zeros_N)
-    is_explained = _is_among(missing_N, [lost_N] + [lost_N - delta_N for delta_N in lost])
+    is_explained = any(
+        _is_among(sum(seen, zeros_N) - missing_N, [zeros_N, *seen]) for seen in product(*lost)
+    )
     assert is_explained, f"{process.process} {fragment}: lost or counted twice"
 
 
