@@ -28,13 +28,13 @@ from decentra.data.message_schemas import (
     MARKER_KEYS,
     REASONING_KEYS,
     TEXT_KEYS,
-    Call,
     Media,
     Message,
-    Result,
     Schema,
     Text,
     Thinking,
+    ToolCall,
+    ToolResult,
     find_part_schema,
     is_excluded,
     is_metadata,
@@ -259,7 +259,7 @@ def _is_item(raw: Any) -> bool:
     """Returns whether a content part stands among the messages, as in OpenAI's Responses API."""
     return (
         isinstance(raw, dict)
-        and find_part_schema(raw.get("type")) in (Thinking, Call, Result)
+        and find_part_schema(raw.get("type")) in (Thinking, ToolCall, ToolResult)
         and filled(raw).keys().isdisjoint(("role", "from"))
     )
 
@@ -352,7 +352,7 @@ def _is_result_in_parts(content: Any) -> bool:
 
 
 def _are_results(content: Any) -> bool:
-    return isinstance(content, list) and set(map(_find_schema, content)) == {Result}
+    return isinstance(content, list) and set(map(_find_schema, content)) == {ToolResult}
 
 
 @dataclass
@@ -446,10 +446,10 @@ class _Turn:
         elif schema is Thinking:
             unwrapped = _unwrap(_unwrap(part, "reasoningContent"), "reasoningText")  # Bedrock
             self.reasoning += cell_to_text(self._parse(Thinking, unwrapped).text)
-        elif schema is Call:
+        elif schema is ToolCall:
             self.add_calls(_unwrap(part, kind))
-        elif schema is Result:
-            result = self._parse(Result, _unwrap(part, kind))
+        elif schema is ToolResult:
+            result = self._parse(ToolResult, _unwrap(part, kind))
             message = {"role": "tool", "content": self._result_to_text(result.content)}
             self.results.append(message | filled({"tool_call_id": result.id, "name": result.name}))
         elif not (isinstance(part, dict) and filled(part).keys() <= MARKER_KEYS):
@@ -483,9 +483,9 @@ class _Turn:
         try:
             calls = (load_json(calls) if isinstance(calls, str) else calls) or []
         except ValueError:
-            raise UnusableRow(Call.PROBLEM) from None
+            raise UnusableRow(ToolCall.PROBLEM) from None
         for raw in calls if isinstance(calls, list) else [calls]:
-            call = self._parse(Call, _unwrap(raw, "function"))
+            call = self._parse(ToolCall, _unwrap(raw, "function"))
             arguments = parse_json(call.arguments, "the arguments of a tool call", dict)
             function = {"name": call.name.strip(), "arguments": arguments}
             call_id = {"id": call.id} if call.id else {}

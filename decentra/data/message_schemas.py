@@ -115,7 +115,7 @@ class Message(Schema):
     calls: Any = _under(*CALL_KEYS, default=None)
 
 
-class Call(Schema):
+class ToolCall(Schema):
     """A tool call, with arguments as an object or as its JSON text."""
 
     PROBLEM = "a tool call without a name and a JSON object of arguments"
@@ -125,7 +125,7 @@ class Call(Schema):
     id: Any = _under("call_id", "id", "toolUseId", default=None)
 
 
-class Result(Schema):
+class ToolResult(Schema):
     """A content part with the result of a tool call."""
 
     PROBLEM = "a tool's result that is not an object"
@@ -162,13 +162,13 @@ class Unsupported(Schema):
     """A content part of an API for which chat templates have no place, such as a server's tool."""
 
 
-PartSchema = type[Text | Thinking | Call | Result | Media | Unsupported]
+PartSchema = type[Text | Thinking | ToolCall | ToolResult | Media | Unsupported]
 # A part names its kind in `type`, or has the kind as its key, as in Gemini and Bedrock.
 _PARTS: Mapping[str, PartSchema] = frozendict(
     dict.fromkeys(("text", "inputtext", "outputtext", "summarytext", "reasoningtext"), Text)
     | dict.fromkeys(("thinking", "reasoning", "reasoningcontent"), Thinking)
-    | dict.fromkeys(("tooluse", "toolcall", "functioncall"), Call)
-    | dict.fromkeys(("toolresult", "functionresponse", "functioncalloutput"), Result)
+    | dict.fromkeys(("tooluse", "toolcall", "functioncall"), ToolCall)
+    | dict.fromkeys(("toolresult", "functionresponse", "functioncalloutput"), ToolResult)
 )
 
 
