@@ -2,7 +2,7 @@
 
 hivemind deserializes tuples (msgpack extension type 0x40) by calling the unpacker recursively
 without a depth limit. Each level uses a large amount of C stack, so about 200 levels (less than
-1 kB on the wire) overflow the stack and crash the process with SIGSEGV.
+1 kB on the wire) exhaust it. Python does not always notice that before it crashes with SIGSEGV.
 """
 
 import threading

@@ -1,8 +1,6 @@
 """A hostile DHT record gets its sender an error, and crashes no process."""
 
 import asyncio
-import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -40,20 +38,7 @@ EXT_8 = b"\xc7"
 EXT_16 = b"\xc8"
 TUPLE_TYPE = b"\x40"
 
-FATAL_DEPTH = 900
-
-UNPACK_SCRIPT = """
-import sys
-import decentra.gossip  # hivemind's own `__init__` fails with torch 2.16
-from hivemind.utils.serializer import MSGPackSerializer
-if sys.argv[1] == "guarded":
-    from decentra.gossip.p2p.guard import install_guard
-    install_guard()
-try:
-    MSGPackSerializer.loads(bytes.fromhex(sys.argv[2]))
-except Exception as error:
-    print(type(error).__name__, error)
-"""
+FATAL_DEPTH = 900  # Without the guard, it crashes the process for some stack addresses.
 
 
 def as_tuple(array: bytes) -> bytes:
@@ -70,31 +55,13 @@ def nested_tuples(depth: int) -> bytes:
     return packed
 
 
-def start_unpacking(mode: str, packed: bytes) -> subprocess.Popen[str]:
-    command = [sys.executable, "-c", UNPACK_SCRIPT, mode, packed.hex()]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-
-
-@pytest.mark.slow
-def test_a_nested_record_crashes_without_the_guard_and_raises_with_it() -> None:
-    hostile = nested_tuples(FATAL_DEPTH)
-    unguarded = start_unpacking("unguarded", hostile)
-    guarded = start_unpacking("guarded", hostile)
-    unguarded.communicate(timeout=60)
-    stdout, stderr = guarded.communicate(timeout=60)
-
-    assert unguarded.returncode < 0, "hivemind survives now, so the guard may be obsolete"
-    assert guarded.returncode == 0, stderr
-    assert stdout.startswith("RejectedPayload")
-    assert f"deeper than {MAX_EXT_DEPTH}" in stdout
-
-
 def test_the_guard_accepts_values_up_to_its_depth() -> None:
     install_guard()
     install_guard()  # a second call must not count each level twice
     assert MSGPackSerializer.loads(nested_tuples(MAX_EXT_DEPTH))
-    with pytest.raises(RejectedPayload, match="deeper"):
-        MSGPackSerializer.loads(nested_tuples(MAX_EXT_DEPTH + 1))
+    for depth in (MAX_EXT_DEPTH + 1, FATAL_DEPTH):
+        with pytest.raises(RejectedPayload, match=f"deeper than {MAX_EXT_DEPTH}"):
+            MSGPackSerializer.loads(nested_tuples(depth))
     plain = (1, "two", b"three")
     assert MSGPackSerializer.loads(MSGPackSerializer.dumps(plain)) == plain
 
