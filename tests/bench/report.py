@@ -50,7 +50,7 @@ class Benchmark:
 # A name is FILE or FILE.PART.
 BENCHMARKS = {
     "results.banking": Benchmark("results --only banking --seeds 1 --no-forgetting", "adapter"),
-    "results.versions": Benchmark("results --only versions --seeds 2", "adapter"),
+    "results.versions": Benchmark("results --only versions --seeds 1", "adapter"),
     "federated.published": Benchmark("federated --only published --local-epochs 1", "own loop"),
     "pretraining.rounds": Benchmark("pretraining --only rounds", "fast host"),
     "pretraining.apart": Benchmark("pretraining --only apart", "fast host"),
