@@ -9,8 +9,7 @@ from collections.abc import Mapping
 
 from decentra.config import Manifest, RunKind, bytes_per_s
 from decentra.config.manifest import MODE_DESCRIPTIONS
-from decentra.devices.feasibility import expected_share, min_gpu_bytes, training_s
-from decentra.devices.footprint import default_workload, describe_memory, peer_memory
+from decentra.devices.feasibility import least_memory, training_s
 from decentra.devices.forecast import (
     describe_writes,
     expected_peers,
@@ -20,7 +19,7 @@ from decentra.devices.forecast import (
     peer_download_s,
     rounds_per_cycle,
 )
-from decentra.devices.run_forecast import forecast_run
+from decentra.devices.run_forecast import forecast_run, host_traffic
 from decentra.errors import ConfigError
 from decentra.protocol.coordination.client_sampling import sample_size
 from decentra.protocol.coordination.progress_tracker import DEFAULT_PEERS
@@ -59,8 +58,10 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
     num_local = (
         sizes.trainable_dense + sizes.trainable_experts * manifest.experts_per_peer // num_experts
     )
-    text += f". A peer trains {manifest.experts_per_peer} of {num_experts} experts"
-    text += f", {format_count(num_local)} parameters"
+    share = f"{manifest.experts_per_peer} of {num_experts} experts"
+    if manifest.placement.fills_memory:
+        return f"{text}. A peer trains what fits its memory, typically {share}"
+    text += f". A peer trains {share}, {format_count(num_local)} parameters"
     if manifest.placement.has_fixed_shares:
         peers = pluralise(manifest.placement.num_shares or 1, "peer")
         text += f", with a fixed assignment; the run expects {peers}"
@@ -90,10 +91,12 @@ def describe_requirements(manifest: Manifest) -> dict[str, str]:
         "disk": f"{disk}{from_hub}",
         "first download": download,
         "rounds": _describe_rounds(manifest),
+        "codecs": _describe_codecs(manifest),
         "traffic": _describe_traffic(forecast),
         "host's memory": format_gib(forecast["host_memory_bytes"]),
         "host's disk": _describe_host_disk(manifest, forecast),
         "host's uplink": describe_host_uplink(manifest),
+        **({"host's traffic": total} if (total := describe_host_traffic(manifest)) else {}),
         **describe_costs(manifest),
         **({"plan": plan} if (plan := describe_plan(manifest)) else {}),
     }
@@ -113,6 +116,17 @@ def describe_plan(manifest: Manifest) -> str:
     )
 
 
+def describe_host_traffic(manifest: Manifest) -> str:
+    """Returns the host's traffic in the whole run, or "" if the run's length is unknown."""
+    traffic = host_traffic(manifest)
+    if not traffic:
+        return ""
+    return (
+        f"{format_bytes(traffic['host_total_up_bytes'])} up and "
+        f"{format_bytes(traffic['host_total_down_bytes'])} down in all, without open ports"
+    )
+
+
 def plan_estimates(manifest: Manifest) -> dict[str, float | None]:
     """Returns the figures of `describe_plan` for `--json`.
 
@@ -120,8 +134,9 @@ def plan_estimates(manifest: Manifest) -> dict[str, float | None]:
     """
     run = forecast_run(manifest)
     if run is None:
-        return {"planned_rounds": manifest.stop.rounds}
+        return {"planned_rounds": manifest.stop.rounds, **host_traffic(manifest)}
     return {
+        **host_traffic(manifest),
         "planned_rounds": run.num_rounds,
         "planned_round_s": run.round_s,
         "planned_round_steps": run.round_steps,
@@ -158,11 +173,7 @@ def describe_costs(manifest: Manifest) -> dict[str, str]:
         ),
     }
     if duration_s := training_s(manifest):
-        gpu_bytes = min_gpu_bytes(manifest, expected_share(manifest))
-        rows["training time"] = (
-            f"{_format_estimate(duration_s)} or more with {peers}, if each has a gaming GPU "
-            f"with at least {format_gib(gpu_bytes)}"
-        )
+        rows["training time"] = f"{_format_estimate(duration_s)} or more on {num_peers} gaming GPUs"
     return rows
 
 
@@ -233,17 +244,12 @@ def _describe_task(manifest: Manifest, base: str) -> str:
 
 
 def _describe_memory(manifest: Manifest) -> str:
-    text = describe_memory(manifest, default_workload(manifest, manifest.model.bits or 32))
-    if not manifest.model.is_pretrained:
-        return text
-
-    alternatives = []
-    for bits in _lower_precisions(manifest):
-        memory = peer_memory(manifest, default_workload(manifest, bits))
-        alternatives.append(f"{format_gib(memory.total_bytes)} in {bits} bits")
-    if alternatives:
-        text += f"; {', '.join(alternatives)}"
-    return f"{text}. This assumes a CPU and full-length sequences"
+    least = least_memory(manifest)
+    return (
+        f"a GPU with at least {format_gib(least.device_bytes)}, and "
+        f"{format_gib(least.host_bytes)} of main memory, for rows of {manifest.max_length} tokens. "
+        "More memory makes training faster, and 'join' uses what it finds"
+    )
 
 
 def describe_fit(manifest: Manifest) -> str:
@@ -257,18 +263,9 @@ def describe_fit(manifest: Manifest) -> str:
     text = f"can train this model on {', '.join(plan.devices)}"
     if manifest.is_adapter or manifest.has_experts:
         text += f", with frozen weights in {plan.workload.bits} bits"
-    if num_experts < manifest.experts_per_peer:
-        text += f" and only {num_experts} experts"
+    if num_experts != manifest.experts_per_peer:
+        text += f" and {num_experts} of {manifest.model.num_experts} experts"
     return text
-
-
-def _lower_precisions(manifest: Manifest) -> list[int]:
-    """Returns the values of `--bits` that would save memory in a fine-tuning run."""
-    if manifest.model.size.possible_bits or manifest.model.bits:
-        return []
-    if manifest.model.size.expert_parameters:
-        return [16, 8, 4]
-    return [4] if manifest.is_adapter else []
 
 
 def _describe_step(manifest: Manifest) -> str:
@@ -292,10 +289,19 @@ def _describe_rounds(manifest: Manifest) -> str:
     rounds = manifest.rounds
     text = f"every {rounds.inner_steps} steps"
     if rounds.min_interval_s:
-        text += f", at least {rounds.min_interval_s:g} s apart (init --upload)"
+        text = f"at least {rounds.min_interval_s:g} s apart (init --upload)"
+        if forecast_run(manifest) is None:  # Otherwise, the plan has the number of steps.
+            text += f", and after at least {pluralise(rounds.inner_steps, 'step')}"
     if rounds_per_cycle(manifest) > 1:
         text += f"; {sample_size(manifest)} of the {expected_peers(manifest)} peers send in each"
     return text
+
+
+def _describe_codecs(manifest: Manifest) -> str:
+    codec = manifest.codec
+    experts = "" if codec.experts is None else f" ({codec.experts} for experts)"
+    updates = codec.updates or "the same"
+    return f"{manifest.codec_name} for the peers' deltas{experts}, and {updates} for updates"
 
 
 def _describe_host_disk(manifest: Manifest, forecast: Mapping[str, float]) -> str:

@@ -159,7 +159,7 @@ class RoundSpec(FrozenConfig):
         5,
         ge=1,
         le=100_000,
-        description="async: number of local steps between two outer steps (H in DiLoCo)",
+        description="async: minimum number of local steps between two outer steps (H in DiLoCo)",
     )
     up: str = Field(
         "10mbit",
@@ -349,8 +349,8 @@ class CodecSpec(FrozenConfig):
     updates: CodecName | None = Field(
         None,
         description="codec that compresses updates; default: the sparsest codec among the merged "
-        "deltas, but int2 in async pretraining if the host can serve it, and int8 for custom "
-        "training loops in a sync run of up to 6 rounds",
+        "deltas, but in async pretraining int2 if the host can serve it, or else topk512, and "
+        "int8 for custom training loops in a sync run of up to 6 rounds",
     )
     error_decay: float = Field(
         0.0,
@@ -378,8 +378,14 @@ class PlacementSpec(FrozenConfig):
         ge=1,
         le=MAX_EXPERTS,
         description="number of experts that each peer trains; default: in pretraining, as many as "
-        "a 12 GiB GPU and the upload bandwidth allow; for an adapter in a sync run, as many as "
-        "the upload bandwidth allows; otherwise the experts are split evenly",
+        "fit a 12 GiB GPU; for an adapter in a sync run, as many as the upload bandwidth allows; "
+        "otherwise the experts are split evenly",
+    )
+    fills_memory: bool = Field(
+        False,
+        description="whether 'decentra join' trains more than experts_per_peer experts if they "
+        "fit in the peer's memory; default: enabled in pretraining with movable experts, unless "
+        "you set experts_per_peer",
     )
     adoption_timeout_s: float = Field(
         120.0,
@@ -387,6 +393,12 @@ class PlacementSpec(FrozenConfig):
         description="async: an expert is reassigned to another peer if it has not been trained "
         "for this many seconds",
     )
+
+    @model_validator(mode="after")
+    def _check(self) -> PlacementSpec:
+        if self.fills_memory and self.has_fixed_shares:
+            raise ValueError("fills_memory: expected movable experts; remove it, or num_shares")
+        return self
 
     @property
     def has_fixed_shares(self) -> bool:
@@ -435,7 +447,7 @@ class StopSpec(FrozenConfig):
         ge=1,
         le=MAX_COUNT,
         description="async: minimum number of rounds before the run ends; default: "
-        f"{MIN_PRETRAINING_ROUNDS} in pretraining on a public dataset, unless you set a budget",
+        f"{MIN_PRETRAINING_ROUNDS} in pretraining, unless you set a budget",
     )
     peers: int | None = Field(
         None,

@@ -9,6 +9,7 @@ and never as errors. Each warning states the problem and suggests a remedy.
 """
 
 import math
+from dataclasses import replace
 
 from decentra.config import Manifest, bytes_per_s
 from decentra.config.sections import MAX_COUNT, MIN_PRETRAINING_ROUNDS
@@ -35,8 +36,6 @@ MAX_ROUND_S = forecast.HOUR_S / 2
 MAX_TRAINING_S = 30 * DAY_S
 # Repeating data for up to four epochs is almost as good as using new data (arXiv 2305.16264).
 MAX_USEFUL_PASSES = 4
-# Specification of a rented server, used to show the effect of a faster host.
-FAST_HOST = {"host_up": "1gbit", "host_cores": forecast.MAX_HOST_THREADS}
 
 
 def find_problems(manifest: Manifest) -> list[str]:
@@ -69,6 +68,14 @@ def min_gpu_bytes(manifest: Manifest, num_experts: int) -> float:
     """Returns the minimum GPU memory to train `num_experts` experts on one max-length sequence."""
     workload = _smallest_workload(manifest, num_experts)
     return footprint.peer_memory(manifest, workload).device_bytes / forecast.USABLE_DEVICE_FRACTION
+
+
+def least_memory(manifest: Manifest) -> footprint.Memory:
+    """Returns the least memory with which a peer that has a GPU can train max-length sequences."""
+    is_movable = not manifest.placement.has_fixed_shares
+    share = len(manifest.expert_groups()[0]) if is_movable else manifest.experts_per_peer
+    memory = footprint.peer_memory(manifest, _smallest_workload(manifest, share))
+    return replace(memory, device_bytes=min_gpu_bytes(manifest, share))
 
 
 def min_share(manifest: Manifest) -> int:
@@ -167,9 +174,7 @@ def training_s(manifest: Manifest) -> float:
         return 0.0
     if (run := forecast_run(manifest)) is not None:
         return run.duration_s
-    token_flops = forecast.FLOPS_PER_TOKEN_AND_PARAMETER * manifest.model.size.active_parameters
-    flops = min(manifest.stop.tokens, MAX_COUNT) * token_flops
-    return flops / (forecast.expected_peers(manifest) * forecast.GPU_FLOPS_PER_S)
+    return forecast.compute_s(manifest, manifest.stop.tokens)
 
 
 def _check_duration(manifest: Manifest) -> str:
@@ -216,8 +221,26 @@ def _check_passes(manifest: Manifest) -> str:
     return (
         "the model may overfit, because the run would train on the dataset for roughly "
         f"{_round_down(num_passes):,} epochs. "
-        f"Use more data, or {hint}{_describe_fast_host(manifest)}"
+        f"Use more data, or {hint}"
     )
+
+
+def describe_repetition(manifest: Manifest, num_rows: int) -> str:
+    """Returns how often pretraining would read a peer's own rows, or "" if at most once."""
+    run = forecast_run(manifest)
+    if run is None:
+        return ""
+    peer_tokens = run.num_tokens / forecast.expected_peers(manifest)
+    num_passes = peer_tokens / manifest.max_length / num_rows
+    if num_passes <= 1:
+        return ""
+    text = (
+        f"this run plans {format_count(round(peer_tokens))} tokens for each peer with a gaming "
+        f"GPU, which would read your files about {num_passes:,.1f} times"
+    )
+    if num_passes > MAX_USEFUL_PASSES:
+        text += f". Beyond {MAX_USEFUL_PASSES} times, the model mostly memorises them; add files"
+    return text
 
 
 def _check_round_steps(manifest: Manifest) -> str:
@@ -228,7 +251,7 @@ def _check_round_steps(manifest: Manifest) -> str:
     return (
         "peers would synchronise too rarely: a gaming GPU would take about "
         f"{run.round_steps:,.0f} steps per round, but the default hyperparameters were only tested "
-        f"with up to {max_steps}. Use a larger batch size{_describe_fast_host(manifest)}"
+        f"with up to {max_steps}. Use a larger batch size"
     )
 
 
@@ -237,25 +260,6 @@ def _check_num_rounds(manifest: Manifest) -> str:
     if run is None or run.num_rounds >= MIN_PRETRAINING_ROUNDS:
         return ""
     return few_rounds_warning(run.num_rounds)
-
-
-def _describe_fast_host(manifest: Manifest) -> str:
-    """Describes the speedup from hosting on a rented server, or returns "" if it is negligible."""
-    rounds = manifest.rounds.model_copy(update=FAST_HOST)
-    now = forecast_run(manifest)
-    fast_forecast = forecast_run(manifest.model_copy(update={"rounds": rounds}))
-    if (
-        now is None
-        or fast_forecast is None
-        or fast_forecast.round_s + forecast.NOTABLE_DELAY_S > now.round_s
-    ):
-        return ""
-    return (
-        f". The host is the bottleneck: with --host-upload {rounds.host_up} and --host-cores "
-        f"{rounds.host_cores}, a round would take {fast_forecast.round_s:,.1f} s instead of "
-        f"{now.round_s:,.1f} s, and the run would have {fast_forecast.num_rounds:,} rounds and "
-        f"{format_count(fast_forecast.num_tokens)} tokens"
-    )
 
 
 def _round_down(value: float) -> int:

@@ -41,7 +41,8 @@ HOUR_S = 3600.0
 ANY_EXPERT = expert_module(0)
 DEFAULT_NUM_PEERS = 4  # Default peer count for pretraining and for dividing up the experts.
 MIN_ROUND_S = 0.1  # Messaging overhead per round, regardless of model size.
-NOTABLE_DELAY_S = 1.0  # Extra time per round that triggers a warning.
+NOTABLE_DELAY_S = 1.0  # Advice must save at least this time per round,
+NOTABLE_SPEEDUP = 1.25  # and shorten the round or the run by this factor.
 DOWNLOAD_UPLOAD_RATIO = 4  # Assumed ratio of a link's download bandwidth to its upload bandwidth.
 # Full fine-tuning of a model with at least this hidden size triggers a warning if the learning rate
 # exceeds `MAX_TUNING_LR`. Smaller models tolerate higher learning rates.
@@ -103,14 +104,19 @@ def _typical_bytes(codec: str, max_bytes: int) -> float:
     return max_bytes * SPARSE_FRACTION if codec in SPARSE_CODECS else max_bytes
 
 
+def _size_ratio(codec: str, reference: str) -> float:
+    """Returns the typical size of a codec's packets relative to those of another."""
+
+    def typical_size(name: str) -> float:
+        return _typical_bytes(name, CODECS[name].max_size(((0, 1 << 20),)))
+
+    return typical_size(codec) / typical_size(reference)
+
+
 def _update_size_ratio(manifest: Manifest, module: ModuleId) -> float:
     """Returns the ratio of the encoded update size to the encoded delta size for a module."""
-
-    def typical_size(codec: str) -> float:
-        return _typical_bytes(codec, CODECS[codec].max_size(((0, 1 << 20),)))
-
     delta_codec = manifest.get_codec(module)
-    ratio = typical_size(manifest.codec.updates or delta_codec) / typical_size(delta_codec)
+    ratio = _size_ratio(manifest.codec.updates or delta_codec, delta_codec)
     if manifest.is_sync or not manifest.is_pretraining:
         return ratio
     # The delta of a fragment's only trainer is forwarded as the update, in its own codec.
@@ -331,6 +337,12 @@ def host_bytes_per_interval(manifest: Manifest) -> float:
 # ---------------------------------------------------------------- time
 
 
+def compute_s(manifest: Manifest, num_tokens: int) -> float:
+    """Returns the seconds that the expected peers' GPUs compute for so many tokens."""
+    token_flops = FLOPS_PER_TOKEN_AND_PARAMETER * manifest.model.size.active_parameters
+    return min(num_tokens, MAX_COUNT) * token_flops / (expected_peers(manifest) * GPU_FLOPS_PER_S)
+
+
 def newcomer_download_s(manifest: Manifest) -> float:
     """Returns the seconds that the host needs to send the weights and files to a new peer."""
     return initial_download_bytes(manifest) / bytes_per_s(manifest.rounds.host_uplink)
@@ -417,7 +429,8 @@ def uplink_warning(manifest: Manifest) -> str:
     needed_s = host_round_s(manifest)
     other_limits_s = max(host_cpu_s(manifest), peer_download_s(manifest))
     possible_s = max(rounds.min_interval_s or 0.0, round(other_limits_s, 1))
-    if not rounds.min_interval_s or needed_s < possible_s + NOTABLE_DELAY_S:
+    notable_s = max(possible_s + NOTABLE_DELAY_S, possible_s * NOTABLE_SPEEDUP)
+    if not rounds.min_interval_s or needed_s < notable_s:
         return ""
     needed_mbit = 8 * bytes_per_s(rounds.host_uplink) * needed_s / possible_s / 1e6
     return (
@@ -428,10 +441,21 @@ def uplink_warning(manifest: Manifest) -> str:
     )
 
 
-def with_update_codec(manifest: Manifest, name: CodecName | None) -> Manifest:
-    """Returns a copy of the manifest with the given `codec.updates`."""
-    codec = manifest.codec.model_copy(update={"updates": name})
-    return manifest.model_copy(update={"codec": codec})
+def with_codecs(manifest: Manifest, deltas: CodecName, updates: CodecName | None) -> Manifest:
+    """Returns a copy of the manifest with these codecs, and with estimated sizes of its deltas."""
+    codec = manifest.codec.model_copy(update={"name": deltas, "updates": updates})
+    changed = manifest.model_copy(update={"codec": codec})
+
+    def scale(num_bytes: int, module: ModuleId) -> int:
+        return round(num_bytes * _size_ratio(changed.get_codec(module), manifest.get_codec(module)))
+
+    size = manifest.model.size
+    sizes = {
+        "dense_delta_bytes": scale(size.dense_delta_bytes, DENSE),
+        "expert_delta_bytes": scale(size.expert_delta_bytes, ANY_EXPERT),
+    }
+    model = manifest.model.model_copy(update={"size": size.model_copy(update=sizes)})
+    return changed.model_copy(update={"model": model})
 
 
 def lr_warning(manifest: Manifest) -> str:

@@ -33,11 +33,6 @@ def check_resources(manifest: Manifest, folder: Path, disk_bytes: int, memory_by
         ConfigError: If there is not enough free disk space or memory.
     """
     check_free_disk(folder, disk_bytes, f"run '{manifest.name}'")
-    check_memory(manifest, memory_bytes)
-
-
-def check_memory(manifest: Manifest, memory_bytes: int) -> None:
-    """Raises NotEnoughMemory if this process may use less than `memory_bytes` of memory."""
     free_bytes = free_memory_bytes()
     if memory_bytes > free_bytes:
         raise NotEnoughMemory(

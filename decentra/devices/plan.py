@@ -263,7 +263,7 @@ def best_workload(machine: Machine, manifest: Manifest, request: PlanRequest) ->
 
 
 def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) -> int:
-    """Returns the number of experts for a new peer: the run's default, or fewer to fit in memory.
+    """Returns the most experts that fit in memory, up to the run's default unless it fills memory.
 
     Training fewer experts is preferred to offloading. If experts are assigned permanently, the
     minimum is an even split across peers, so that every expert has an owner. Otherwise, the minimum
@@ -275,7 +275,8 @@ def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) ->
         min_experts = len(even_shares(manifest.model.num_experts, manifest.placement)[0])
     else:
         min_experts = len(manifest.expert_groups()[0])
-    sizes = manifest.share_sizes(min(min_experts, num_default), num_default)
+    max_experts = manifest.model.num_experts if manifest.placement.fills_memory else num_default
+    sizes = manifest.share_sizes(min(min_experts, num_default), max_experts)
     return max(preferred_shares(machine, manifest, request, sizes), default=num_default)
 
 

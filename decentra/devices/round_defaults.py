@@ -16,8 +16,8 @@ from decentra.devices.forecast import (
     rounds_per_cycle,
     up_bytes_per_round,
     update_core_s,
+    with_codecs,
     with_log_sizes,
-    with_update_codec,
 )
 from decentra.protocol.coordination.client_sampling import MIN_SAMPLE_SIZE
 
@@ -26,7 +26,7 @@ from decentra.protocol.coordination.client_sampling import MIN_SAMPLE_SIZE
 MAX_SENDER_SLOWDOWN = 2
 
 
-def with_default_senders(manifest: Manifest) -> Manifest:
+def _with_default_senders(manifest: Manifest) -> Manifest:
     """Sets `rounds.max_senders` to the number of deltas that the host can handle in a round.
 
     The baseline is a round without the work per delta. The deltas may lengthen it by the factor
@@ -52,30 +52,41 @@ def _with_rounds(manifest: Manifest, **changes: float) -> Manifest:
     return manifest.model_copy(update={"rounds": rounds})
 
 
+def with_pace(manifest: Manifest) -> Manifest:
+    """Returns the manifest with the default interval and number of senders, unless it has them."""
+    if manifest.rounds.min_interval_s is None:
+        interval_s = 0.0 if manifest.is_sync else _default_interval_s(manifest)
+        manifest = _with_rounds(manifest, min_interval_s=interval_s)
+    if manifest.rounds.max_senders is None and not manifest.is_sync:
+        manifest = _with_default_senders(manifest)
+    return manifest
+
+
 def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
     """Returns the manifest with size fields and default round settings for home connections."""
     manifest = with_log_sizes(manifest, layout)
     if manifest.rounds.min_interval_s is None:
-        manifest = _with_default_timings(manifest, layout)
-    if manifest.rounds.max_senders is None and not manifest.is_sync:
-        manifest = with_default_senders(manifest)
-    return manifest
+        manifest = _with_default_timeout(manifest, layout)
+    return with_pace(manifest)
 
 
-def _with_default_timings(manifest: Manifest, layout: Layout) -> Manifest:
-    """Sets an interval at which uploads use half of a peer's bandwidth, and a timeout to match."""
+def _default_interval_s(manifest: Manifest) -> float:
+    """Returns the interval at which uploads use half of a peer's bandwidth."""
+    # In pretraining, the codec of updates is chosen for a host that serves all peers itself.
+    if manifest.is_pretraining:
+        manifest = with_codecs(manifest, manifest.codec_name, None)
+    return round(up_bytes_per_round(manifest) / (bytes_per_s(manifest.rounds.up) / 2), 1)
+
+
+def _with_default_timeout(manifest: Manifest, layout: Layout) -> Manifest:
+    """Sets a straggler timeout that allows for the slowest upload.
+
+    Unless `codec.error_decay` is set, that is the last round's, which uses a dense codec to flush
+    the error-feedback residual.
+    """
     rounds = manifest.rounds
-    up_bytes_per_s = bytes_per_s(rounds.up)
-    # In pretraining, updates are denser than deltas only if the host can serve all peers itself.
-    upload_manifest = with_update_codec(manifest, None) if manifest.is_pretraining else manifest
-    min_interval_s = round(up_bytes_per_round(upload_manifest) / (up_bytes_per_s / 2), 1)
-    # The straggler timeout must allow for the slowest upload. Unless `codec.error_decay` is set,
-    # that is the last round, which uses a dense codec to flush the error-feedback residual.
     dense_manifest = manifest.model_copy(update={"codec": CodecSpec(name=DENSE_CODEC)})
     last_round_bytes = up_bytes_per_round(with_log_sizes(dense_manifest, layout))
-    longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))
-    return _with_rounds(
-        manifest,
-        min_interval_s=0.0 if manifest.is_sync else min_interval_s,
-        straggler_timeout_s=max(rounds.straggler_timeout_s, longest_round_s),
-    )
+    last_round_s = round(last_round_bytes / bytes_per_s(rounds.up), 1)
+    timeout_s = max(rounds.straggler_timeout_s, _default_interval_s(manifest), last_round_s)
+    return _with_rounds(manifest, straggler_timeout_s=timeout_s)

@@ -9,6 +9,7 @@ import math
 from dataclasses import dataclass
 
 from decentra.config import Manifest
+from decentra.config.sections import MAX_COUNT
 from decentra.devices import forecast
 from decentra.devices.plan import Machine, PlanRequest, best_workload
 from decentra.runtime.devices import Accelerator
@@ -67,6 +68,27 @@ def forecast_run(manifest: Manifest) -> RunForecast | None:
     num_tokens = round(num_rounds * round_tokens)
     num_passes = count_passes(manifest, num_tokens)
     return RunForecast(num_rounds, round_s, round_steps, num_tokens, num_passes)
+
+
+def host_traffic(manifest: Manifest) -> dict[str, float]:
+    """Returns the bytes that the host sends and receives in the whole run, if its length is known.
+
+    Each peer downloads the initial weights once, and no peer forwards updates.
+    """
+    run = forecast_run(manifest)
+    num_rounds = manifest.stop.rounds if run is None else run.num_rounds
+    if num_rounds is None and not manifest.is_sync:
+        return {}
+    peer = forecast.forecast_resources(manifest)
+    num_rounds = min(num_rounds or 0, MAX_COUNT)
+    num_deltas = num_rounds / forecast.rounds_per_cycle(manifest)
+    update_bytes = peer.get("total_down_bytes", num_rounds * peer["down_bytes_per_round"])
+    delta_bytes = peer.get("total_up_bytes", num_deltas * peer["up_bytes_per_round"])
+    num_peers = forecast.expected_peers(manifest)
+    return {
+        "host_total_up_bytes": num_peers * (peer["first_download_bytes"] + update_bytes),
+        "host_total_down_bytes": num_peers * delta_bytes,
+    }
 
 
 def gpu_step_s(manifest: Manifest) -> float:

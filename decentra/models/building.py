@@ -63,7 +63,7 @@ def build_empty(
         model.save_pretrained = partial(_save_pretrained, model)  # type: ignore[method-assign]
         separate_experts(model, storage, device)
     if device != META:
-        _allocate_dense_tensors(model, device)
+        allocate_dense_tensors(model, device)
     return model
 
 
@@ -141,7 +141,7 @@ def _save_pretrained(model: PreTrainedModel, save_directory: str | Path, **_igno
     model.generation_config.save_pretrained(folder)
 
 
-def _allocate_dense_tensors(model: PreTrainedModel, device: torch.device) -> None:
+def allocate_dense_tensors(model: PreTrainedModel, device: torch.device) -> None:
     """Allocates all meta tensors on `device` and lets transformers initialise the buffers."""
     fp32_patterns = transformers_internals.fp32_patterns(model)
     for path, module in model.named_modules():

@@ -1,4 +1,4 @@
-"""Default configuration, weight initialisation and loss for training a model from scratch.
+"""The default configuration, construction and loss of a model that is trained from scratch.
 
 Shapes: B batch, T tokens, D hidden.
 """
@@ -7,7 +7,6 @@ import difflib
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from math import sqrt
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -15,16 +14,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 lazy from transformers import CONFIG_MAPPING, PreTrainedConfig, PreTrainedModel
 
-from decentra.deltas.fragments.tensor_kinds import is_hidden_matrix, is_router
 from decentra.errors import ConfigError
-from decentra.models.building import CPU, EXACT, build_empty, write_tensor
-from decentra.models.checkpoints import tensor_shapes
+from decentra.models.building import CPU, EXACT, build_empty, load_tensors
 from decentra.models.head_loss import IGNORE_INDEX, HeadLoss
-from decentra.models.hf import transformers_internals
 from decentra.models.hf.meta_model import build_meta_model, check_is_causal_lm, config_from_bytes
 from decentra.models.moe import routers
 from decentra.models.moe.frozen import FrozenStorage
-from decentra.models.seeding import make_generator
+from decentra.models.random_weights import RandomWeights
 
 # A byte-level Qwen3-MoE with 1.45 M parameters.
 DEFAULT_CONFIG: Mapping[str, Any] = {
@@ -42,10 +38,6 @@ DEFAULT_CONFIG: Mapping[str, Any] = {
     "max_position_embeddings": 1024,
     "router_aux_loss_coef": routers.BALANCING_WEIGHT,
 }
-# Standard deviation of hidden weight matrices, in units of 1 / sqrt(fan_in). These scales are tuned
-# on small byte-level models, which learn more slowly with the usual 0.02 for all weights.
-HIDDEN_SCALE = 0.5
-EMBEDDING_STD_DIVISOR = 128  # untied embeddings use std = sqrt(D) / EMBEDDING_STD_DIVISOR
 EARLY_EXIT_WEIGHT = 0.5
 Z_LOSS_WEIGHT = 0.001
 
@@ -120,38 +112,8 @@ def build_model(
 
 def draw_weights(model: PreTrainedModel, seed: int) -> None:
     """Initialises the weights of a model created by `build_empty`, using `seed`."""
-    parts = [*model.modules(), *model.parameters()]
-    transformers_internals.mark_initialised(parts, is_initialised=False)
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
-        model.initialize_weights()  # initialises norms, biases and model-specific parameters
-    for name, shape in tensor_shapes(build_meta_model(model.config)).items():
-        std = _init_std(model, name, shape)
-        if std is not None:
-            values = torch.empty(shape).normal_(0.0, std, generator=make_generator(seed, name))
-            write_tensor(model, name, values)
-
-
-def _init_std(model: PreTrainedModel, name: str, shape: tuple[int, ...]) -> float | None:
-    """Returns a weight's initial standard deviation, or None to use the transformers default."""
-    path, _, key = name.rpartition(".")
-    if len(shape) != 2 or key != "weight":
-        return None
-    owner = model.get_submodule(path)
-    config = model.config.get_text_config()
-    num_inputs = shape[1]
-    if owner is model.get_input_embeddings():
-        is_also_head = owner.weight is model.get_output_embeddings().weight
-        if is_also_head:
-            return 1.0 / sqrt(num_inputs)
-        return sqrt(num_inputs) / EMBEDDING_STD_DIVISOR
-    if owner is model.get_output_embeddings() or is_router(name):
-        return 1.0 / sqrt(num_inputs)
-    if not is_hidden_matrix(name, shape):
-        return None
-    writes_residual_stream = path.endswith(("o_proj", "down_proj"))
-    depth = 2 * config.num_hidden_layers if writes_residual_stream else 1
-    return HIDDEN_SCALE / sqrt(num_inputs * depth)
+    weights = RandomWeights(model.config, seed)
+    load_tensors(model, weights.shapes, weights.read)
 
 
 class TrainingLoss(NamedTuple):

@@ -66,6 +66,7 @@ class Learner:
         is_allowed: Whether the peer's deltas are exempt from clipping, as after `decentra allow`.
         has_personal_invite: Whether the peer joined with a single-use invite, which relaxes
             clipping. False simulates a shared invite or an open run.
+        num_experts: The number of movable experts that fit in its memory; default: the run's share.
     """
 
     step: Callable[[int], float | None]
@@ -74,6 +75,7 @@ class Learner:
     claimed_speedup: float = 1.0
     is_allowed: bool = False
     has_personal_invite: bool = True
+    num_experts: int | None = None
 
 
 class SimulatedModel:
@@ -299,8 +301,9 @@ class SimulatedSwarm:
         self._optimizer = optimizer or make_outer_optimizer(manifest)
         fragments = model.layout.fragments
         self._peers: dict[PeerId, _Peer] = {}
+        sizes = {name: learner.num_experts for name, learner in learners.items()}
         # Sort by name, which is the order in which a real host sums the deltas.
-        for name, experts in sorted(assign_experts(manifest, list(learners)).items()):
+        for name, experts in sorted(assign_experts(manifest, sizes).items()):
             trained_fragments = [
                 fragment for fragment in fragments if is_trained(fragment.module, experts)
             ]
@@ -549,17 +552,18 @@ class SimulatedSwarm:
                 peer.pending_updates[fragment.id] = update_N
 
 
-def assign_experts(manifest: Manifest, names: Sequence[str]) -> placement.Placement:
-    """Returns each peer's experts, assuming that peers join in this order with default settings."""
+def assign_experts(manifest: Manifest, sizes: Mapping[str, int | None]) -> placement.Placement:
+    """Returns the experts of peers that join in this order, and ask for so many or the default."""
     groups = manifest.expert_groups()
     shares: dict[PeerId, tuple[int, ...]] = {}
     if manifest.placement.has_fixed_shares:
-        for index, peer in enumerate(map(PeerId, names)):
+        for index, peer in enumerate(map(PeerId, sizes)):
             size = manifest.default_share_size(index)
             shares[peer] = placement.grow_share((), size, groups, shares.values())
         return shares
-    for peer in map(PeerId, names):
-        shares[peer] = placement.place(peer, manifest.experts_per_peer, groups, shares)
+    for peer in map(PeerId, sizes):
+        size = sizes[peer] or manifest.experts_per_peer
+        shares[peer] = placement.place(peer, size, groups, shares)
     assigned_experts = set[int]().union(*shares.values())
     orphans = [group for group in groups if group[0] not in assigned_experts]
     return {**shares, **placement.adopt(orphans, shares)}

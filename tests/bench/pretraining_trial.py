@@ -53,6 +53,7 @@ class Trial:
         slowdown: A fast peer's steps for each step of a slow one.
         host_upload: The host's uplink, which decides the codec of updates and how many peers send.
         is_validation: Whether to evaluate on the rows by which settings are chosen.
+        shares: The experts that fit in each peer's memory, if those differ from `num_own`.
     """
 
     inner_steps: int
@@ -67,6 +68,7 @@ class Trial:
     slowdown: int = 1
     host_upload: str = "1gbit"
     is_validation: bool = False
+    shares: tuple[int, ...] = ()
 
     def options(self) -> list[str]:
         """Returns the options of `decentra init`, apart from the budget."""
@@ -145,6 +147,8 @@ def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> R
         return experiment.evaluate()[ALL_PEERS]["loss"]
 
     learners = arms.start_arm(experiment, "together", trial.seed)
+    for name, num_experts in zip(learners, trial.shares, strict=False):
+        learners[name] = replace(learners[name], num_experts=num_experts)
     swarm = arms.make_swarm(experiment, learners)
     swarm.update_delay = trial.update_delay
     curve = []

@@ -233,7 +233,7 @@ def _restart_on_chosen_devices(
         strategy=config.strategy,
     )
     num_ranks, variables = choose_ranks(manifest, request)
-    share_options = _smaller_share_options(manifest, config, replace(request, num_ranks=num_ranks))
+    share_options = _share_options(manifest, config, replace(request, num_ranks=num_ranks))
     if num_ranks == 1 and not variables and not share_options:
         return
     sidecar.close(ABORT_TIMEOUT_S)
@@ -253,10 +253,8 @@ def _restart_on_chosen_devices(
     )
 
 
-def _smaller_share_options(
-    manifest: Manifest, config: PeerConfig, request: PlanRequest
-) -> list[str]:
-    """Returns a `--num-experts` option if the default expert subset does not fit in memory."""
+def _share_options(manifest: Manifest, config: PeerConfig, request: PlanRequest) -> list[str]:
+    """Returns a `--num-experts` option if this peer's memory calls for another number."""
     has_chosen = config.experts is not None or config.num_experts is not None
     if has_chosen or not manifest.has_experts or owned_share_size(manifest, config):
         return []
@@ -266,8 +264,8 @@ def _smaller_share_options(
     is_final = manifest.placement.has_fixed_shares
     duration = "for the whole run" if is_final else "until it joins again"
     activity.print_line(
-        f"this peer trains {num_experts} experts instead of {manifest.experts_per_peer}, because "
-        "no more fit in its free memory with full-length sequences. It keeps these experts "
+        f"this peer trains {num_experts} of {manifest.model.num_experts} experts, as many as fit "
+        "in its free memory with full-length sequences. It keeps these experts "
         f"{duration}; to change that, press Ctrl-C and join with --num-experts or "
         "--sft max_length=N"
     )

@@ -19,7 +19,7 @@ from decentra.cli.app import (
     parse_sft_arguments,
 )
 from decentra.cli.help import with_option_groups
-from decentra.cli.output import print_json, print_note
+from decentra.cli.output import print_json, print_note, print_table
 from decentra.errors import ConfigError
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
@@ -27,24 +27,26 @@ lazy from decentra.cli.requirements import (
     describe_budget,
     describe_costs,
     describe_fit,
+    describe_host_traffic,
     describe_model,
     describe_plan,
+    describe_requirements,
     plan_estimates,
 )
 lazy from decentra.config import DatasetSpec, Manifest, merge_settings, parse_settings
 lazy from decentra.config.manifest import MODE_DESCRIPTIONS
 lazy from decentra.devices.feasibility import find_problems
 lazy from decentra.devices.footprint import is_large
-lazy from decentra.devices.forecast import forecast_resources, lr_warning, uplink_warning
+lazy from decentra.devices.forecast import forecast_resources, lr_warning
 lazy from decentra.protocol.removal import describe_withdrawal, withdrawal_report
 lazy from decentra.runs.creating.dataset_listing import list_dataset
-lazy from decentra.runs.creating.dense_updates import describe_updates, needed_host_mbit
+lazy from decentra.runs.creating.link_codecs import describe_faster_host
 lazy from decentra.runs.creating.recipe import Lora
 lazy from decentra.runs.model_names import check_base_model
 lazy from decentra.runs.run_dir import RunDir, new_run
 
 OPTION_GROUPS = {
-    "Common options": "--model --peers --mode --epochs --rounds --upload",
+    "Common options": "--model --peers --mode --epochs --rounds --upload --dry-run",
     "Fine-tuning": "--memorise --bits --full --lora-rank --lora-targets --chat-template --sft",
     "Pretraining from scratch": "--config --tokenizer --lr-decay --lr-floor",
     "Host hardware": "--host-upload --host-cores",
@@ -126,7 +128,7 @@ def init(
             min=1,
             help="number of synchronisation rounds. Default in a sync run: 80 for an adapter, "
             "otherwise 20. Default in an async run: 1000; pretraining instead uses 20 tokens per "
-            "parameter, and at least 100 rounds on a public dataset",
+            "parameter, and at least 100 rounds",
         ),
     ] = None,
     patience: Annotated[
@@ -149,8 +151,8 @@ def init(
         int | None,
         typer.Option(
             min=1,
-            help="number of experts per peer. Default in pretraining: as many as a 12 GiB GPU and "
-            "--upload allow; with LoRA in a sync run: as many as --upload allows; otherwise an "
+            help="number of experts per peer. Default in pretraining: as many as fit in each "
+            "peer's memory; with LoRA in a sync run: as many as --upload allows; otherwise an "
             "even split",
         ),
     ] = None,
@@ -223,7 +225,8 @@ def init(
         str | None,
         typer.Option(
             help="the peers' typical upload bandwidth; default: 10mbit. It determines the LoRA "
-            "rank or the number of experts per peer, or in an async run the time between rounds"
+            "rank or the number of experts with LoRA, or in an async run the codec and the time "
+            "between rounds"
         ),
     ] = None,
     host_upload: Annotated[
@@ -251,6 +254,14 @@ def init(
             "default: 0.02 in pretraining, otherwise 0.1"
         ),
     ] = None,
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="print the plan, with its memory, traffic and duration, and write nothing. This "
+            "needs no weights, so it works for a model of any size",
+        ),
+    ] = False,
     as_json: JsonOpt = False,
 ) -> None:
     """Create a run: run.toml, run.key (back it up), manifest.json and the initial weights."""
@@ -289,9 +300,13 @@ def init(
         rules=source,
         arguments=parse_sft_arguments(sft),
         settings=merge_settings(options, overrides),
+        dry_run=dry_run,
     )
     if as_json:
-        print_json(_to_json(run_dir, manifest))
+        created = {"run": None if dry_run else manifest.run_id(), "dir": str(run_dir)}
+        print_json({"ok": True, **created, **_to_json(manifest)})
+    elif dry_run:
+        _print_plan(manifest, model)
     else:
         _print_summary(run_dir, manifest, model)
 
@@ -349,27 +364,38 @@ def read_chat_template(path: Path | None) -> str | None:
         raise ConfigError(f"--chat-template {path}: {error}") from None
 
 
-def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
+def _to_json(manifest: Manifest) -> dict[str, Any]:
     size = manifest.model.size
     return {
-        "ok": True,
-        "run": manifest.run_id(),
-        "dir": str(run_dir),
         "mode": manifest.mode,
         "num_parameters": size.trainable_dense + size.trainable_experts,
         "num_experts": manifest.model.num_experts,
         "experts_per_peer": manifest.experts_per_peer,
         "budget": manifest.stop.model_dump(exclude_none=True),
         "sft": manifest.sft,
+        "codec": manifest.codec_name,
         "update_codec": manifest.codec.updates or manifest.codec_name,
-        "dense_updates_host_mbit": needed_host_mbit(manifest),
         "max_senders": manifest.rounds.max_senders,
-        "uplink_warning": uplink_warning(manifest),
+        "uplink_warning": describe_faster_host(manifest),
         "problems": find_problems(manifest),
         "withdrawal": withdrawal_report(manifest),
         **forecast_resources(manifest),
         **plan_estimates(manifest),
     }
+
+
+def _print_plan(manifest: Manifest, model: str | None) -> None:
+    rows = {"model": describe_model(manifest, model)}
+    if manifest.dataset is not None:
+        rows["dataset"] = manifest.dataset.describe()
+    print_table(rows | describe_requirements(manifest))
+    _print_advice(manifest)
+    print("nothing was written; to create this run, repeat the command without --dry-run")
+
+
+def _print_advice(manifest: Manifest) -> None:
+    for advice in filter(None, (lr_warning(manifest), describe_faster_host(manifest))):
+        print_note(advice)
 
 
 def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
@@ -381,15 +407,14 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
     print(f"budget: {describe_budget(manifest)}")
     if plan := describe_plan(manifest):
         print(f"plan: {plan}")
-    if updates := describe_updates(manifest):
-        print(f"updates: {updates}")
+    if traffic := describe_host_traffic(manifest):
+        print(f"host's traffic: {traffic}")
     print(f"withdrawal: {describe_withdrawal(manifest)}")
     print(f"this machine {describe_fit(manifest)}")
     if is_large(manifest.model.size):
         for label, text in describe_costs(manifest).items():
             print(f"{label}: {text}")
-    for warning in filter(None, (lr_warning(manifest), uplink_warning(manifest))):
-        print_note(warning)
+    _print_advice(manifest)
     print(f"back up {RunDir(run_dir).run_key_file} and keep it secret")
     print(f"memory, disk and traffic: {shell_command('decentra', 'show', run_dir)}")
     print(f"next: {shell_command('decentra', 'host', run_dir)}")

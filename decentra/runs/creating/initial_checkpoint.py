@@ -34,7 +34,7 @@ from decentra.deltas.fragments.unshared import UnsharedTensors
 from decentra.deltas.fragments.vectors import as_bytes
 from decentra.deltas.outer.optimizers import make_outer_optimizer
 from decentra.devices.feasibility import find_problems
-from decentra.devices.forecast import with_log_sizes
+from decentra.devices.forecast import initial_download_bytes, with_log_sizes
 from decentra.devices.round_defaults import with_round_defaults
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
@@ -49,7 +49,7 @@ from decentra.runs.creating.run_toml import to_toml
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.runtime import activity
 from decentra.runtime.libraries import installed_versions
-from decentra.storage.files import BlobStore, Folder
+from decentra.storage.files import BlobStore, Folder, check_free_disk
 
 NONCE_BITS = 53  # A JSON number represents integers of up to 53 bits exactly.
 
@@ -201,6 +201,8 @@ def write_run(
     size: ModelSize,
     files: Mapping[str, bytes | Path],
     user_settings: Settings,
+    *,
+    dry_run: bool = False,
 ) -> Manifest:
     """Writes a run's run.toml, initial weights, model files, key and manifest.
 
@@ -212,6 +214,7 @@ def write_run(
         files: The files that peers download with the model. Maps each file name to its contents
             or to a local path.
         user_settings: The organiser's settings, as returned by `read_settings`.
+        dry_run: Whether to write nothing, and to return a manifest without digests.
 
     Returns:
         The final manifest.
@@ -229,14 +232,21 @@ def write_run(
     # Until the files are written, the manifest has their names and sizes, but no digests.
     file_sizes = {name: len(data) for name, data in small_files.items()}
     file_sizes |= {name: path.stat().st_size for name, path in large_files.items()}
-    draft = draft.model_copy(update={"files": dict.fromkeys(files, ()), "file_sizes": file_sizes})
+    if weights.others:
+        file_sizes[FROZEN_WEIGHTS_FILE] = sum(tensor.nbytes for tensor in weights.others.values())
+    names = dict.fromkeys(file_sizes, ())
+    draft = draft.model_copy(update={"files": names, "file_sizes": file_sizes})
     draft = _record_defaults(draft)
     has_dense_model = draft.model.is_pretrained and weights.num_experts == 1
     draft = _complete_outer(draft, is_dense_adapter=has_dense_model and draft.is_adapter)
     manifest, layout, layout_file = add_layout(draft, weights, size)
+    planned = make_planning_manifest(manifest, layout)
     if manifest.kind is RunKind.RECIPE:
-        _print_problems(run, manifest, layout)
-        weights.vector(layout.fragments[0])  # Fail before writing if the weights cannot be built.
+        _print_problems(run, planned)
+    if dry_run:
+        return planned
+    check_free_disk(run.root, initial_download_bytes(planned), "writing the initial weights")
+    weights.vector(layout.fragments[0])  # Fail before writing if the weights cannot be read.
 
     run.root.mkdir(parents=True, exist_ok=True)
     if not run.toml.exists():
@@ -269,13 +279,18 @@ def write_run(
 
 def make_planning_manifest(draft: Manifest, layout: Layout) -> Manifest:
     """Returns a manifest for resource estimates, with fragment IDs and default round settings."""
+    return with_round_defaults(with_fragment_ids(draft, layout), layout)
+
+
+def with_fragment_ids(draft: Manifest, layout: Layout) -> Manifest:
+    """Returns a manifest that lists its fragments, although their digests are not known yet."""
     fragments = {fragment.id: NO_DIGEST for fragment in layout.fragments}
-    return with_round_defaults(draft.model_copy(update={"initial_checkpoint": fragments}), layout)
+    return draft.model_copy(update={"initial_checkpoint": fragments})
 
 
-def _print_problems(run: RunDir, draft: Manifest, layout: Layout) -> None:
+def _print_problems(run: RunDir, planned: Manifest) -> None:
     """Prints a warning for each feasibility problem, so that the organiser can abort early."""
-    for problem in find_problems(make_planning_manifest(draft, layout)):
+    for problem in find_problems(planned):
         activity.print_line(f"warning: {with_folder(problem, run.root)}")
 
 

@@ -5,11 +5,16 @@ checkpoint values are read one fragment at a time. Each tensor is assigned to a 
 parameters, the routers or the experts.
 """
 
-from functools import partial
+from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 
+import torch
+from torch import Tensor
 lazy from transformers import PreTrainedConfig
 
+from decentra.deltas.fragments.flatten import slot_views
+from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.tensor_kinds import is_router
 from decentra.ids import DENSE, ROUTER, ModuleId
 from decentra.models.building import META, build_empty
@@ -18,6 +23,7 @@ from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.hf.model_settings import extract_model_settings
 from decentra.models.hf.weight_samples import read_first_rows
 from decentra.models.new_adapter import new_adapter_vector
+from decentra.models.random_weights import RandomWeights
 from decentra.models.sharing.frozen_samples import (
     NUM_SAMPLED_ROWS,
     frozen_matrices,
@@ -27,6 +33,7 @@ from decentra.models.sharing.frozen_samples import (
 from decentra.models.sharing.tensors import shared_tensors
 from decentra.models.size import assign_modules
 from decentra.runs.creating.initial_checkpoint import InitialWeights, read_fragment
+from decentra.runs.creating.router_check import check_routers_learn
 lazy from decentra.models.hf.types import Model
 
 NUM_CHECKPOINT_SAMPLES = 16  # Each sampled matrix may require a request to the Hub.
@@ -61,6 +68,25 @@ def full_weights(
         others={name: read(name) for name in sorted(untrained)},
         model_settings=extract_model_settings(meta_model),
     )
+
+
+def random_weights(config: PreTrainedConfig, seed: int) -> InitialWeights:
+    """Returns the initial weights of a run from scratch. A fragment draws only its own rows.
+
+    The first draw checks the routers, which takes as long as a training step.
+    """
+    source = RandomWeights(config, seed)
+    check_once = cache(lambda: check_routers_learn(source.stand_in))
+
+    def draw(fragment: Fragment) -> Tensor:
+        check_once()
+        flat_N = torch.empty(fragment.num_elements)
+        for slot, values in slot_views(flat_N, fragment):
+            rows = slot.rows and slice(slot.first_row, slot.first_row + len(values))
+            values.copy_(source.read(slot.name, rows))
+        return flat_N
+
+    return replace(full_weights(config, source.read), vector=draw)
 
 
 def adapter_weights(peft_model: Model) -> InitialWeights:

@@ -26,22 +26,20 @@ import warnings
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Literal
 
+import torch
 lazy from peft import LoraConfig
-lazy from torch import nn
 lazy from transformers import PreTrainedConfig
 
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
 from decentra.config.dataset import NUM_SEEDS
 from decentra.config.sections import PlacementSpec
 from decentra.data.held_out import decode_held_out
-from decentra.devices.footprint import FLOAT_BYTES
-from decentra.devices.forecast import DEFAULT_NUM_PEERS, round_s
-from decentra.devices.memory import check_memory
+from decentra.devices.forecast import DEFAULT_NUM_PEERS
 from decentra.devices.plan import possible_bits
 from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE, read_json
@@ -55,30 +53,25 @@ from decentra.hub.sanitiser import (
 from decentra.ids import DENSE
 from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.ancestry.folders import read_parents
-from decentra.models.building import read_tensor
-from decentra.models.checkpoints import CheckpointReader
+from decentra.models.checkpoints import CheckpointReader, tensor_shapes
 from decentra.models.hf import adapter_config, pretrained
-from decentra.models.hf.architecture import count_positions, limit_length
+from decentra.models.hf.architecture import limit_length
 from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
 from decentra.models.hf.checkpoint_format import describe_format
 from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.hf.row_arguments import read_row_arguments
 from decentra.models.hf.saved_tensors import list_saved_tensors
 from decentra.models.hf.tokenizer import load_tokenizer
-from decentra.models.optimizer import count_muon_flops
-from decentra.models.scratch import build_model
 from decentra.models.sharing.tensors import shared_tensors
 from decentra.models.sharing.tokenizer_settings import NO_TEMPLATE, get_tokenizer_settings
 from decentra.models.size import find_unsplittable_reason, measure_model_size
 from decentra.runs.chats import CHAT_HINTS, check_allows_chats
-from decentra.runs.creating import defaults, scaling
+from decentra.runs.creating import defaults
 from decentra.runs.creating.dataset_rows import read_held_out_file
-from decentra.runs.creating.dense_updates import DENSE_UPDATES, can_serve_dense_updates
 from decentra.runs.creating.initial_adapter import InitialAdapter, open_adapter
 from decentra.runs.creating.initial_checkpoint import (
     InitialWeights,
     add_layout,
-    make_planning_manifest,
     read_fragment,
     write_run,
 )
@@ -88,10 +81,16 @@ from decentra.runs.creating.initial_model import (
     open_pretrained,
     read_model_config,
 )
-from decentra.runs.creating.initial_weights import adapter_weights, full_weights, sample_base_model
-from decentra.runs.creating.router_check import check_routers_learn, report_balancing
+from decentra.runs.creating.initial_weights import (
+    adapter_weights,
+    full_weights,
+    random_weights,
+    sample_base_model,
+)
+from decentra.runs.creating.pretraining_plan import pretraining_defaults
+from decentra.runs.creating.router_check import report_balancing
 from decentra.runs.creating.run_toml import parse_early_manifest, read_settings, with_mode
-from decentra.runs.creating.shares import choose_adapter_share, choose_pretraining_share
+from decentra.runs.creating.shares import choose_adapter_share
 from decentra.runs.run_dir import new_run
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runtime import activity, libraries
@@ -119,9 +118,9 @@ class Sharing:
 
     Attributes:
         num_peers: The expected number of peers. Owned experts are split into this many subsets.
-        num_experts: The number of experts that each peer trains. By default, the `shares` module
-            chooses it for pretraining, and for a sync run that also adapts the attention layers.
-            Other runs split the experts evenly.
+        num_experts: The number of experts that each peer trains. In pretraining, the default is as
+            many as fit in the peer's memory. The `shares` module chooses it for a sync run that
+            also adapts the attention layers. Other runs split the experts evenly.
         trains_dense: Whether all peers also train the non-expert parameters: an attention adapter,
             or in full training the routers and all other dense parameters. This is required when
             training from scratch or with movable experts. It is enabled by default for
@@ -149,6 +148,7 @@ def create_run(
     rules: Path | None = None,
     arguments: Mapping[str, Any] = {},
     settings: Settings | None = None,
+    dry_run: bool = False,
 ) -> Manifest:
     """Creates a run folder with the manifest, run key, initial weights and model files.
 
@@ -167,6 +167,8 @@ def create_run(
         rules: A run.toml file. Defaults to the run.toml in `folder`, if it exists.
         arguments: The `trl.SFTConfig` arguments for all peers.
         settings: Overrides for manifest fields, such as `{"codec": {"name": "int4"}}`.
+        dry_run: Whether to plan the run without creating its weights or writing any file. The
+            returned manifest then has no digests.
 
     Returns:
         The run's manifest.
@@ -238,8 +240,8 @@ def create_run(
         sharing, initial, trained, prefers_dense=prefers_dense, is_pretraining=is_pretraining
     )
     if sharing.placement == "owned" and sharing.num_peers is not None:
-        shares = {"placement": {"num_shares": sharing.num_peers}}
-        user_settings = merge_settings(user_settings, shares, settings)
+        owned = {"placement": {"num_shares": sharing.num_peers}}
+        user_settings = merge_settings(user_settings, owned, settings)
     if sharing.placement is not None:  # Also apply placement settings from run.toml and `--set`.
         placement = parse_config(PlacementSpec, user_settings["placement"], "init: placement")
         num_peers = placement.num_shares or early_manifest.stop.peers
@@ -254,16 +256,20 @@ def create_run(
             initial, weights = _add_trained_adapter(initial, trained)
         elif rank is not None:
             initial, weights = _add_new_adapter(initial, rank, lora.targets, sharing)
-        elif model is not None:
-            initial, weights = _open_weights(initial, sharing, open_files)
+        elif model is None:
+            weights = random_weights(initial.config, early_manifest.seed)
+        elif dry_run:
+            weights = _unread_weights(initial.config, sharing)
         else:
-            weights = _random_weights(initial.config, early_manifest)
+            initial, weights = _open_weights(initial, sharing, open_files)
         meta_model = build_meta_model(initial.config)
         size = measure_model_size(meta_model, with_experts=sharing.placement is not None)
         if is_pretraining:
-            merged_settings = merge_settings(user_settings, computed)
-            default_settings = _pretraining_defaults(
-                initial, weights, size, sharing, merged_settings
+            shares = _placement_defaults(sharing, weights)
+            if sharing.placement == "movable" and sharing.num_experts is None:
+                shares = {"fills_memory": True}
+            default_settings = pretraining_defaults(
+                initial.config, weights, size, shares, merge_settings(user_settings, computed)
             )
         else:
             has_common_adapter = is_adapter and DENSE in weights.modules.values()
@@ -319,7 +325,7 @@ def create_run(
         weights = replace(
             weights, model_settings={**weights.model_settings, **_describe_tokenizer(files)}
         )
-        return write_run(run, draft, weights, size, files, given_settings)
+        return write_run(run, draft, weights, size, files, given_settings, dry_run=dry_run)
 
 
 def _with_recorded_arguments(
@@ -543,20 +549,14 @@ def _add_adapter(initial: InitialModel, adapter: LoraConfig) -> tuple[InitialMod
     )
 
 
-def _random_weights(config: PreTrainedConfig, manifest: Manifest) -> InitialWeights:
-    """Returns randomly initialized weights.
-
-    The model is built lazily, so that feasibility warnings appear before this slow step.
-    """
-
-    @cache
-    def model() -> nn.Module:
-        check_memory(manifest, FLOAT_BYTES * build_meta_model(config).num_parameters())
-        random_model = build_model(config, manifest.seed)
-        check_routers_learn(random_model)
-        return random_model
-
-    return full_weights(config, lambda name: read_tensor(model(), name))
+def _unread_weights(config: PreTrainedConfig, sharing: Sharing) -> InitialWeights:
+    """Returns a pretrained model's weights on the meta device, so that none are downloaded."""
+    shapes = tensor_shapes(build_meta_model(config))
+    return full_weights(
+        config,
+        lambda name: torch.empty(shapes[name], device="meta"),
+        trains_dense=bool(sharing.trains_dense),
+    )
 
 
 def _open_weights(
@@ -591,53 +591,6 @@ def _placement_defaults(sharing: Sharing, weights: InitialWeights) -> Settings:
     if sharing.num_experts is not None:
         placement["experts_per_peer"] = sharing.num_experts
     return placement
-
-
-def _pretraining_defaults(
-    initial: InitialModel,
-    weights: InitialWeights,
-    size: ModelSize,
-    sharing: Sharing,
-    user_settings: Settings,
-) -> Settings:
-    default_settings = {
-        "placement": _placement_defaults(sharing, weights),
-        "inner": {"optimizer": "muon"},
-    }
-    early_manifest = parse_early_manifest(user_settings)
-    default_settings["codec"] = defaults.pretraining_codec(early_manifest)
-    if not early_manifest.is_sync:
-        default_settings["outer"] = {"optimizer": defaults.PRETRAINING_OUTER_OPTIMIZER}
-    model = scaling.ModelScale(
-        num_parameters=size.dense_parameters + size.expert_parameters,
-        num_active_parameters=size.active_parameters,
-        num_positions=count_positions(initial.config),
-        muon_flops=count_muon_flops(weights.shapes),
-    )
-
-    def make_manifest(settings: Settings) -> Manifest:
-        draft = parse_config(Manifest, merge_settings(settings, user_settings), "init")
-        manifest, layout, _ = add_layout(draft, weights, size)
-        return make_planning_manifest(manifest, layout)
-
-    def scaled(settings: Settings) -> Settings:
-        if can_serve_dense_updates(make_manifest(settings)):
-            settings = merge_settings(settings, {"codec": {"updates": DENSE_UPDATES}})
-        manifest = make_manifest(settings)
-        return merge_settings(
-            settings, scaling.pretraining_settings(model, manifest, round_s(manifest))
-        )
-
-    def with_share(num_experts: int | None) -> Manifest:
-        return make_manifest(
-            scaled(default_settings | {"placement": {"experts_per_peer": num_experts}})
-        )
-
-    if sharing.placement == "movable" and sharing.num_experts is None:
-        num_experts, reason = choose_pretraining_share(model, with_share)
-        activity.print_line(reason)
-        default_settings["placement"] = {"experts_per_peer": num_experts}
-    return scaled(default_settings)
 
 
 def _finetuning_defaults(

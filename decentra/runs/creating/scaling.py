@@ -7,7 +7,7 @@ N is the number of parameters, D the number of training tokens, and C the traini
 
 | setting | rule | source |
 |---|---|---|
-| D | 20 N; on a public dataset, at least 100 rounds | Chinchilla, arXiv 2203.15556, table 3 |
+| D | 20 N, and at least 100 rounds | Chinchilla, arXiv 2203.15556, table 3 |
 | C | 6 D per active parameter | arXiv 2001.08361, section 2.1 |
 | optimal batch size in tokens | 0.2920 C^0.3271 | DeepSeek LLM, arXiv 2401.02954, equation 1 |
 | optimal learning rate | 0.3118 C^-0.125 | DeepSeek LLM, equation 1 |
@@ -81,6 +81,11 @@ class ModelScale:
     muon_flops: int = 0
 
     @property
+    def default_tokens(self) -> int:
+        """The default token budget."""
+        return TOKENS_PER_PARAMETER * self.num_parameters
+
+    @property
     def flops_per_token(self) -> int:
         """The FLOPs per token for the forward and backward passes."""
         return FLOPS_PER_TOKEN_AND_PARAMETER * self.num_active_parameters
@@ -96,22 +101,19 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
             steps, as in a sync run.
     """
     user_arguments = manifest.sft or {}
-    default_tokens = TOKENS_PER_PARAMETER * model.num_parameters
-    budget = _default_budget(manifest, default_tokens)
+    budget = {"tokens": model.default_tokens, "min_rounds": MIN_PRETRAINING_ROUNDS}
+    if manifest.stop.has_budget:
+        budget = {}
     min_rounds = manifest.stop.min_rounds or budget.get("min_rounds", 0)
     num_peers = expected_peers(manifest)
     round_tokens = _gpu_round_tokens(model, round_s)
     # In very short rounds, GPU throughput is limited by the minimum step time instead of FLOPs.
     peer_round_tokens = round_tokens or MIN_PEER_TOKENS * round_s / GPU_MIN_STEP_S
     min_tokens = round(min_rounds * num_peers * peer_round_tokens / rounds_per_cycle(manifest))
-    num_tokens = max(manifest.stop.tokens or default_tokens, min_tokens)
-    # The scaling laws were not fitted to runs with fewer than `default_tokens` tokens.
-    flops = model.flops_per_token * max(num_tokens, default_tokens)
-    flops = max(flops, MIN_FLOPS)
-    best_step_tokens = 0.2920 * flops**0.3271
-    best_lr = 0.3118 * flops**-0.125
+    num_tokens = max(manifest.stop.tokens or model.default_tokens, min_tokens)
+    best_step_tokens, best_lr = _optimum(model, num_tokens)
 
-    step_tokens = _power_of_two(min(best_step_tokens, num_tokens / TYPICAL_RUN_STEPS))
+    step_tokens = _power_of_two(global_batch_tokens(model, num_tokens))
     length = min(max(step_tokens // MIN_WINDOWS, MIN_LENGTH), MAX_LENGTH)
     length = int(user_arguments.get("max_length") or min(length, model.num_positions or length))
     gpu_tokens = _gpu_step_tokens(model, manifest, round_tokens)
@@ -144,22 +146,16 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
     }
 
 
-def _default_budget(manifest: Manifest, num_tokens: int) -> dict[str, int]:
-    """Returns the default `stop` budget, or an empty dict if the organiser has set a budget.
-
-    A minimum number of rounds can extend a run beyond its token budget. It is set only for a public
-    dataset, because peers with small local datasets could be forced to repeat their data.
-    """
-    if manifest.stop.has_budget:
-        return {}
-    if manifest.dataset is None:
-        return {"tokens": num_tokens}
-    return {"tokens": num_tokens, "min_rounds": MIN_PRETRAINING_ROUNDS}
+def global_batch_tokens(model: ModelScale, num_tokens: int) -> int:
+    """Returns the tokens that all peers together should process in a step of a run."""
+    return max(1, round(min(_optimum(model, num_tokens)[0], num_tokens / TYPICAL_RUN_STEPS)))
 
 
-def gpu_round_steps(model: ModelScale, manifest: Manifest, round_s: float) -> float:
-    """Returns a consumer GPU's local steps per round, or 0 if it cannot exceed the step limit."""
-    return _gpu_round_tokens(model, round_s) / manifest.step_tokens
+def _optimum(model: ModelScale, num_tokens: int) -> tuple[float, float]:
+    """Returns the optimal batch size in tokens, and the optimal learning rate for that batch."""
+    # The scaling laws were not fitted to runs with fewer tokens than the default.
+    flops = max(model.flops_per_token * max(num_tokens, model.default_tokens), MIN_FLOPS)
+    return 0.2920 * flops**0.3271, 0.3118 * flops**-0.125
 
 
 def _gpu_step_tokens(model: ModelScale, manifest: Manifest, round_tokens: float) -> float:

@@ -2,22 +2,18 @@
 
 Training only a subset of the experts on each peer allows a larger model than one peer could train.
 However, a smaller share reduces accuracy, and it saves no download traffic because every peer
-receives the updates of all experts. The default is therefore the largest share that memory and
-upload bandwidth allow.
+receives the updates of all experts. In pretraining, a peer therefore trains as many experts as fit
+in its memory, and a slow link gets sparser deltas. An adapter's share is limited by the upload.
 
 The inputs come from the manifest. This module performs no I/O.
 """
 
-import math
-from bisect import bisect_right
-from collections.abc import Callable
-
 from decentra.config import Manifest
-from decentra.devices import feasibility, forecast
+from decentra.devices import feasibility
 from decentra.devices.plan import Machine, PlanRequest, preferred_shares
-from decentra.runs.creating import defaults, scaling
+from decentra.runs.creating import defaults
 from decentra.runtime.devices import Accelerator
-from decentra.runtime.units import format_bytes, format_duration, format_gib
+from decentra.runtime.units import format_duration
 
 # Main memory is treated as unlimited here, because `feasibility` warns about it separately.
 REFERENCE_MACHINE = Machine(
@@ -28,65 +24,17 @@ REFERENCE_MACHINE = Machine(
 # ---------------------------------------------------------------- pretraining
 
 
-def choose_pretraining_share(
-    model: scaling.ModelScale, make_manifest: Callable[[int | None], Manifest]
-) -> tuple[int, str]:
-    """Returns the largest expert share that fits a typical GPU and the run's upload bandwidth.
+def typical_share(manifest: Manifest) -> int:
+    """Returns the most experts that a usual GPU trains without offloading, if it can train any.
 
-    The share must be trainable without offloading. A larger share also increases the transfer
-    time, and therefore the number of local steps per round. That number is capped at the largest
-    benchmarked value. If an even split of the experts already needs more steps, it sets the cap.
-
-    Args:
-        model: The model's parameter counts.
-        make_manifest: A function that returns the manifest for a given number of experts per peer
-            (None for all experts), including the resulting batch size and round settings.
-
-    Returns:
-        A tuple of the number of experts per peer and an explanation to show to the organiser.
+    The forecasts and the size of the expert groups assume this share. If nothing fits that GPU, it
+    is an even split of the experts.
     """
-    full_manifest = make_manifest(None)
-    total_experts = full_manifest.model.num_experts
-    num_even = feasibility.min_share(full_manifest)
-    group_size = len(full_manifest.expert_groups()[0])
-    sizes = [*range(1, group_size), *full_manifest.share_sizes(group_size, total_experts)]
-    workloads = preferred_shares(REFERENCE_MACHINE, full_manifest, PlanRequest(), sizes)
+    group_size = len(manifest.expert_groups()[0])
+    sizes = [*range(1, group_size), *manifest.share_sizes(group_size, manifest.model.num_experts)]
+    workloads = preferred_shares(REFERENCE_MACHINE, manifest, PlanRequest(), sizes)
     feasible_sizes = [size for size, workload in workloads.items() if workload.place == "device"]
-    gpu = f"a GPU of {format_gib(feasibility.USUAL_GPU_BYTES)}"
-    if not feasible_sizes:
-        return (
-            num_even,
-            f"each peer trains {num_even} of {total_experts} experts; even the smallest subset "
-            f"does not fit {gpu}",
-        )
-
-    def round_steps(size: int) -> float:
-        manifest = make_manifest(size)
-        return scaling.gpu_round_steps(model, manifest, forecast.round_s(manifest))
-
-    max_steps = max(scaling.MAX_ROUND_STEPS, round_steps(num_even))
-    num_small = sum(size <= num_even for size in feasible_sizes)
-    num_allowed = bisect_right(feasible_sizes, max_steps, lo=max(1, num_small), key=round_steps)
-    share = feasible_sizes[num_allowed - 1]
-
-    if share == total_experts:
-        reason = f"each peer trains all {total_experts} experts, since they fit {gpu}"
-    elif share == feasible_sizes[-1]:
-        reason = f"each peer trains {share} of {total_experts} experts, the most that fit {gpu}"
-    else:
-        reason = (
-            f"each peer trains {share} of {total_experts} experts, since more would make the "
-            f"rounds too long at {full_manifest.rounds.up} (--upload)"
-        )
-    traffic = forecast.forecast_resources(make_manifest(share))
-    reason += (
-        f". Per round, a peer sends {format_bytes(traffic['up_bytes_per_round'])}, "
-        f"and receives {format_bytes(traffic['down_bytes_per_round'])}"
-    )
-    if share < num_even:
-        num_peers = math.ceil(total_experts / share)
-        reason += f". With fewer than {num_peers} such peers, some experts are not trained"
-    return share, reason
+    return max(feasible_sizes, default=feasibility.min_share(manifest))
 
 
 # ---------------------------------------------------------------- adapters in sync runs

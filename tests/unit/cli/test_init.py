@@ -7,8 +7,8 @@ from typer.testing import CliRunner
 
 from decentra.cli.commands import app
 from decentra.config import CodecSpec, Manifest, StopSpec, load_toml
-from decentra.devices.forecast import uplink_warning
 from decentra.runs.creating import defaults
+from decentra.runs.creating.link_codecs import describe_faster_host
 from decentra.runs.run_dir import RunDir
 
 
@@ -34,7 +34,7 @@ def test_more_peers_get_smaller_batches_unless_the_size_is_set(
     assert explicit.batch_size == 3
 
 
-def test_a_larger_model_gets_other_settings_and_a_warning_about_the_host(
+def test_a_larger_model_gets_other_settings_and_advice_about_the_host(
     default: Manifest, tmp_path: Path
 ) -> None:
     options = ["--peers", "8", "--set", "model.config.moe_intermediate_size=1024"]
@@ -44,14 +44,15 @@ def test_a_larger_model_gets_other_settings_and_a_warning_about_the_host(
     assert larger.stop.tokens == 20 * (size.trainable_dense + size.trainable_experts)
     assert larger.stop.rounds is None
     assert larger.max_length > default.max_length
-    assert larger.batch_size > default.batch_size
-    assert "to 8 peers, the host's uplink needs" in result.stderr
-    assert uplink_warning(default) == ""
+    assert larger.step_tokens > default.step_tokens
+    assert "with a faster host" in result.stderr
+    assert describe_faster_host(default) == ""
 
 
 def test_a_slower_uplink_gets_rarer_rounds(default: Manifest, tmp_path: Path) -> None:
     slow = init(tmp_path, "--peers", "2", "--upload", "1mbit")
     assert (slow.rounds.min_interval_s or 0) > 5 * (default.rounds.min_interval_s or 1)
+    assert slow.experts_per_peer == default.experts_per_peer
 
 
 def test_only_a_sparse_codec_discards_work(default: Manifest, tmp_path: Path) -> None:

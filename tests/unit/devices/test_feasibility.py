@@ -84,11 +84,10 @@ def test_rounds_that_repeat_a_dataset_of_chats_get_a_lower_number() -> None:
     assert advised(r"80 epochs.*--rounds (\d+)", manifest) == 50
 
 
-def test_a_slow_host_is_named_as_the_cause_of_long_rounds() -> None:
-    assert advised(r"about (\d+) steps per round.*The host is the bottleneck", plan(1)) > 100
+def test_a_slow_host_causes_long_rounds() -> None:
+    assert advised(r"about (\d+) steps per round", plan(1)) > 100
     rented = plan(1, rounds={"host_up": "1gbit"})
     assert host_cpu_s(rented) < host_cpu_s(plan(1, rounds={"host_cores": 1})) / 2
-    assert "bottleneck" not in " ".join(find_problems(rented))
 
 
 @pytest.mark.parametrize("num_peers", [4, 20, 64])

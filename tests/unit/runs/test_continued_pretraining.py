@@ -47,9 +47,8 @@ def test_a_huge_model_is_judged_and_refused_before_any_weight_is_made(
 ) -> None:
     shape = {"hidden_size": 1 << 13, "moe_intermediate_size": 1 << 21, "num_hidden_layers": 1}
     settings = [f"model.config.{key}={value}" for key, value in shape.items()]
-    with pytest.raises(ConfigError, match=r"needs at least .* of memory"):
+    with pytest.raises(ConfigError, match="initial weights"):
         scratch_run(tmp_path / "run", [*settings, "codec.name=int4"])
     printed = capfd.readouterr().err
-    assert "2 of 8 experts; even the smallest subset does not fit" in printed
     assert "of GPU memory" in printed
     assert not (tmp_path / "run").exists()

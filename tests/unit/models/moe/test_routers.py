@@ -10,6 +10,7 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import load_balancing_loss
 
 from decentra.errors import ConfigError
 from decentra.models.moe import routers
+from decentra.models.random_weights import RandomWeights
 from decentra.models.scratch import build_model, make_config
 from decentra.runs.creating.router_check import check_routers_learn
 from tests.support.families import TOP_K_KEYS, mixture_families, tiny_config
@@ -27,6 +28,10 @@ def tiny_mixture(family: str = "qwen3_moe", **changes: Any) -> Any:
     return build_model(make_config(tiny_config(family) | changes), seed=0)
 
 
+def stand_in(family: str, seed: int = 0, **changes: Any) -> Any:
+    return RandomWeights(make_config(tiny_config(family) | changes), seed).stand_in
+
+
 def balancing_loss(calls: list[routers.Routing], mask: Tensor | None = None) -> Tensor:
     return routers.router_losses(calls, mask).balancing
 
@@ -41,10 +46,9 @@ def route(model: Any, tokens_BT: Tensor = TOKENS_BT) -> list[routers.Routing]:
 def test_each_router_learns_and_is_pushed_towards_its_idlest_expert(
     family: str,
 ) -> None:
-    model = tiny_mixture(family)
-    check_routers_learn(model)
-    assert all(parameter.grad is None for parameter in model.parameters())
+    check_routers_learn(stand_in(family))
 
+    model = tiny_mixture(family)
     calls = route(model)
     assert len(calls) >= len(list(routers.find_routers(model))) > 0
     for call in calls:
@@ -64,6 +68,7 @@ def test_one_expert_for_a_token_is_refused_exactly_if_its_weight_is_constant(fam
     keys = [key for key in tiny_config(family) if re.fullmatch(TOP_K_KEYS, key)]
     model = tiny_mixture(family, **dict.fromkeys(keys, 1))
     call = route(model)[0]
+    model = stand_in(family, **dict.fromkeys(keys, 1))
     if call.has_common_interface:
         weights_TK = call.outputs[1].detach()
         is_constant = weights_TK.shape[1] == 1 and float(weights_TK.std()) < 1e-5
@@ -79,11 +84,11 @@ def test_one_expert_for_a_token_is_refused_exactly_if_its_weight_is_constant(fam
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(8))
 def test_a_router_that_learns_from_few_tokens_is_accepted(seed: int) -> None:
-    check_routers_learn(build_model(make_config(tiny_config("phimoe")), seed=seed))
+    check_routers_learn(stand_in("phimoe", seed))
 
 
 def test_a_router_that_reads_a_table_is_refused() -> None:
-    model = tiny_mixture("deepseek_v4", mlp_layer_types=["moe", "hash_moe"] * 2)
+    model = stand_in("deepseek_v4", mlp_layer_types=["moe", "hash_moe"] * 2)
     with pytest.raises(
         ConfigError, match=r"layers\.1\.mlp\.gate no gradient.*different router type"
     ):
@@ -92,7 +97,7 @@ def test_a_router_that_reads_a_table_is_refused() -> None:
 
 def test_a_model_that_cannot_run_is_refused() -> None:
     with pytest.raises(ConfigError, match="can be built, but its forward pass fails"):
-        check_routers_learn(tiny_mixture("deepseek_v3", n_group=8))
+        check_routers_learn(stand_in("deepseek_v3", n_group=8))
 
 
 def test_the_loss_is_the_mean_of_what_transformers_gives_each_layer_alone() -> None:

@@ -1,4 +1,4 @@
-"""The update codec and the number of senders follow from what the host can serve."""
+"""The codecs and the number of senders follow from what the links can carry."""
 
 from pathlib import Path
 from typing import Any
@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from decentra.cli.commands import app
-from decentra.config import Manifest, merge_settings
+from decentra.config import CodecSpec, Manifest, merge_settings
 from decentra.config.sections import MAX_SENDERS
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.devices import forecast
@@ -15,59 +15,66 @@ from decentra.ids import FragmentId, PeerId
 from decentra.protocol import serialization
 from decentra.protocol.coordination.client_sampling import MAX_DELTAS_PER_SAMPLE, sample_size
 from decentra.protocol.messages import DeltaId, IncludedDelta, UpdateReport
-from decentra.runs.creating.dense_updates import (
-    MAX_SLOWDOWN,
-    can_serve_dense_updates,
-    describe_updates,
-    needed_host_mbit,
-)
-from decentra.runs.creating.initial_checkpoint import make_planning_manifest
+from decentra.runs.creating.initial_checkpoint import make_planning_manifest, with_fragment_ids
+from decentra.runs.creating.link_codecs import choose_codecs, describe_faster_host
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.transport.limits import MAX_FRAME_BYTES
 from tests.support.digests import fake_digest
 from tests.support.pretraining import describe_run, scratch_manifest
+from tests.support.public_data import listed_dataset
 
 LARGE = {"hidden_size": 512, "num_hidden_layers": 4, "moe_intermediate_size": 512}
+DATASET = listed_dataset("text")
 
 
-def planned(num_peers: int, host_up: str = "10mbit", **changes: Any) -> Manifest:
+def draft(num_peers: int, host_up: str, **changes: Any) -> Any:
     settings = {
         "name": "plan",
         "model": {"config": LARGE},
         "stop": {"peers": num_peers},
         "rounds": {"host_up": host_up},
     }
-    return make_planning_manifest(
-        *describe_run(scratch_manifest(merge_settings(settings, changes)))
-    )
+    return describe_run(scratch_manifest(merge_settings(settings, changes)))
 
 
-@pytest.mark.parametrize("num_peers", [2, 4, 20, 64])
-def test_the_advised_uplink_is_the_lowest_that_gives_dense_updates(num_peers: int) -> None:
-    mbit = needed_host_mbit(planned(num_peers))
-    assert mbit > 10
-    assert f"--host-upload {mbit}mbit" in describe_updates(planned(num_peers))
-    assert not can_serve_dense_updates(planned(num_peers, f"{mbit - 1}mbit"))
-    sparse = planned(num_peers, f"{mbit}mbit")
-    assert can_serve_dense_updates(sparse)
-
-    dense = planned(num_peers, f"{mbit}mbit", codec={"updates": "int2"})
-    assert dense.rounds.min_interval_s == sparse.rounds.min_interval_s
-    assert forecast.round_s(dense) <= MAX_SLOWDOWN * forecast.round_s(sparse)
+def planned(num_peers: int, host_up: str = "10mbit", **changes: Any) -> Manifest:
+    return make_planning_manifest(*draft(num_peers, host_up, **changes))
 
 
-def test_no_host_helps_peers_that_cannot_download_dense_updates() -> None:
-    model = {"config": LARGE | {"num_experts": 32}}
-    manifest = planned(64, "10gbit", model=model, placement={"experts_per_peer": 1})
-    assert needed_host_mbit(manifest) is None
-    assert "the peers' downloads are too slow" in describe_updates(manifest)
+def chosen(num_peers: int, host_up: str, up: str, dataset: Any = DATASET, **given: Any) -> Manifest:
+    manifest = with_fragment_ids(*draft(num_peers, host_up, rounds={"up": up}, dataset=dataset))
+    return choose_codecs(manifest, CodecSpec(**given))
 
 
-def test_a_tiny_model_gets_dense_updates_if_its_steps_take_longer() -> None:
-    tiny = {"config": dict.fromkeys(LARGE, 2) | {"hidden_size": 64, "moe_intermediate_size": 128}}
-    assert not can_serve_dense_updates(planned(16, model=tiny))
-    assert can_serve_dense_updates(planned(16, model=tiny, rounds={"inner_steps": 500}))
-    assert can_serve_dense_updates(planned(4, model=tiny))
+@pytest.mark.parametrize(("num_peers", "sparsest"), [(1, 512), (3, 256), (4, 128), (20, 128)])
+def test_a_slower_uplink_gets_sparser_deltas(num_peers: int, sparsest: int) -> None:
+    plans = [chosen(num_peers, "10gbit", f"{mbit}mbit") for mbit in (1000, 100, 20, 5, 1)]
+    densities = [int(plan.codec_name.removeprefix("topk")) for plan in plans]
+    assert densities == sorted(densities, reverse=True)
+    assert densities[-1] == sparsest
+    assert {plan.experts_per_peer for plan in plans} == {8}
+
+
+def test_peers_with_their_own_files_keep_the_densest_deltas() -> None:
+    assert chosen(20, "10gbit", "1mbit", dataset=None).codec_name == "topk512"
+
+
+def test_fast_links_get_the_densest_codecs() -> None:
+    codec = chosen(2, "10gbit", "1gbit").codec
+    assert (codec.name, codec.updates) == ("topk512", "int2")
+
+
+@pytest.mark.parametrize("num_peers", [4, 20, 64])
+def test_a_home_host_gets_sparse_updates(num_peers: int) -> None:
+    home = chosen(num_peers, "10mbit", "10mbit")
+    assert (home.codec.updates or home.codec_name) == "topk512"
+    assert forecast.round_s(home) < forecast.round_s(planned(num_peers, codec={"updates": "int2"}))
+
+
+def test_the_organisers_codecs_are_kept() -> None:
+    codec = chosen(20, "10mbit", "1mbit", name="topk256", updates="int4").codec
+    assert (codec.name, codec.updates) == ("topk256", "int4")
+    assert chosen(20, "10mbit", "1mbit", name="int4").codec.updates is None
 
 
 def test_the_forecast_has_the_size_of_the_updates_that_are_sent() -> None:
@@ -106,17 +113,18 @@ def test_the_most_senders_fit_into_messages_and_entries() -> None:
 def init(folder: Path, *options: str) -> tuple[Manifest, str]:
     result = CliRunner().invoke(app, ["init", str(folder), *options])
     assert result.exit_code == 0, result.exception
-    return RunDir(folder).manifest(), result.stdout
+    return RunDir(folder).manifest(), result.stderr
 
 
-def test_init_records_its_choice_and_keeps_the_organisers(tmp_path: Path) -> None:
-    home, summary = init(tmp_path / "home", "--peers", "32")
-    assert home.codec.updates is None
-    assert "a lower loss for the same tokens" in summary
+def test_init_records_its_choice_and_advises_a_host_that_gains(tmp_path: Path) -> None:
+    home, notes = init(tmp_path / "home", "--peers", "32")
+    assert home.has_sparse_updates
+    assert "a lower loss for the same tokens" in notes
 
     options = ("--peers", "32", "--host-upload", "1gbit")
     fast, _ = init(tmp_path / "fast", *options)
     assert fast.codec.updates == "int2"
+    assert describe_faster_host(fast) == ""
     assert fast.rounds.max_senders >= 32
     assert forecast.rounds_per_cycle(fast) == 1
 
@@ -125,5 +133,5 @@ def test_init_records_its_choice_and_keeps_the_organisers(tmp_path: Path) -> Non
     assert moved.codec == home.codec
     assert moved.outer == home.outer
     assert home.outer.options["momentum"] < fast.outer.options["momentum"]
-    chosen, _ = init(tmp_path / "chosen", *options, "--set", "codec.updates=topk512")
-    assert chosen.codec.updates == "topk512"
+    own, _ = init(tmp_path / "own", *options, "--set", "codec.updates=topk512")
+    assert own.codec.updates == "topk512"
