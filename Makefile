@@ -73,7 +73,7 @@ lock: .venv-tools/.ready ## pin all dependencies; ARGS=--upgrade takes newer one
 	touch $@ .venv/.run
 
 .venv/.trials: .venv/.dev
-	$(BIN)/$(INSTALL) -e . 'mergekit==0.1.5' sentencepiece
+	$(BIN)/$(INSTALL) -e . 'mergekit==0.1.5' sentencepiece 'lm_eval[hf]==0.4.13'
 	touch $@
 
 .venv/.locked: pyproject.toml $(LOCK) | .venv/bin/python

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from decentra.averaging.rollbacks import RollbackCommand, Rollbacks
+from decentra.config.formats import FIRST_FORMAT_WITH_GUESTS, describe_missing_feature
 from decentra.config.stages import MAX_ENCODED_BYTES, MIN_COOLDOWN_ROUNDS, decode_stage
 from decentra.errors import ConfigError, Refused, without_invites
 from decentra.ids import PeerId, is_peer_id
@@ -23,8 +24,10 @@ from decentra.protocol.coordination.coordinator import AdminCommand, Participant
 from decentra.protocol.messages import RestorePoints, Role
 from decentra.protocol.names import Subject, SubjectKind, canonical, is_invite_id
 from decentra.protocol.run_state import RunState
+from decentra.runtime.units import format_truncated_list
 
 REVOCATION_REASON = "the organiser revoked it"
+MAX_LISTED_NAMES = 16
 
 
 @dataclass(frozen=True)
@@ -56,6 +59,10 @@ class CommandHandler:
                 return await self._start_stage(argument)
             case "close":
                 return await self._close_invite(argument)
+            case "admission" if argument in ("close", "open"):
+                return await self._change_admission(is_closed=argument == "close")
+            case "promote":
+                return await self._promote(Subject.parse(argument))
             case "expect":
                 return await self._expect(argument)
             case "excuse":
@@ -135,6 +142,46 @@ class CommandHandler:
         if lineage.get_restored_round(state.branch_points, number) != number:
             return answer  # the round's checkpoint may be from before the rollback
         return f"{answer}. 'decentra pull --round {number}' gets the weights from before it"
+
+    async def _change_admission(self, *, is_closed: bool) -> str:
+        manifest = self.state.manifest
+        if manifest.format < FIRST_FORMAT_WITH_GUESTS:
+            problem = describe_missing_feature("admission switch", manifest.format)
+            hint = "To close one invite for good: decentra invite RUN_DIR --close INVITE"
+            if manifest.admission.mode == "open":
+                hint = "An open run of this format admits everyone"
+            raise Refused(f"{problem}. {hint}")
+        await self.submit(log.AdmissionChanged(is_closed))
+        if not is_closed:
+            return "admission is open: new peers can join with any valid invite"
+        return (
+            "admission is closed to new peers with a shared or open invite. Peers that have joined "
+            "can stay and come back, and personal invites still work. To reopen it: "
+            "decentra admission RUN_DIR --open"
+        )
+
+    async def _promote(self, subject: Subject) -> str:
+        state = self.state
+        if state.manifest.format < FIRST_FORMAT_WITH_GUESTS:
+            raise Refused(
+                f"{describe_missing_feature('promotions', state.manifest.format)}. Instead, let "
+                "the peer join again with a personal invite: decentra invite RUN_DIR NAME"
+            )
+        member = state.members.get(self._find_peer(subject))
+        if member is None or member.role is not Role.TRAINER:
+            raise Refused(f"expected one of the run's trainers, got {subject.value[:80]!r}")
+        if member.peer in state.revoked:
+            raise Refused(f"{member.name} was revoked, and cannot be promoted")
+        if member.is_personal:
+            return f"{member.name} is already a member"
+        had_members = state.judges_guests
+        await self.submit(log.Promoted(member.name))
+        answer = f"{member.name} ({member.peer}) is now a member"
+        if not state.judges_guests:
+            return f"{answer}, and is clipped like a peer with a personal invite"
+        if not had_members:
+            return f"{answer}. From now on, rounds need a member, and all other peers are guests"
+        return f"{answer}: its work always counts, and guests are checked against it"
 
     async def _expect(self, argument: str) -> str:
         """Makes the rounds wait for an invited peer, given as a serialised `log.Participant`."""
@@ -277,20 +324,12 @@ class CommandHandler:
         await self.submit(log.Revocation(peer, REVOCATION_REASON))
         if member is None:
             return f"revoked the peer {peer}"
-        answer = f"revoked the peer {member.name} ({peer})"
-        invite = member.rights.invite
-        if invite and invite not in self.state.revoked:
-            answer += (
-                ". It joined with a multi-use invite. Anyone who has that invite can still read "
-                f"the run, and can join until the invite is closed; revoking invite:{invite} "
-                "prevents this and revokes all peers that joined with it"
-            )
-        return answer
+        return f"revoked the peer {member.name} ({peer}){_return_hint(self.state, member)}"
 
     async def _revoke_invite(self, invite: str) -> str:
-        await self.submit(log.Revocation(_invite_id(invite), REVOCATION_REASON))
+        names = self._find_names(_invite_id(invite))
+        await self.submit(log.Revocation(invite, REVOCATION_REASON))
         answer = f"revoked the invite {invite}"
-        names = self._find_names(invite)
         return f"{answer}, and the peers that joined with it: {names}" if names else answer
 
     async def _close_invite(self, invite: str) -> str:
@@ -300,8 +339,8 @@ class CommandHandler:
         return f"{answer}; peers that joined with it stay: {names}" if names else answer
 
     def _find_names(self, invite: str) -> str:
-        members = self.state.members.values()
-        return ", ".join(sorted(m.name for m in members if m.has_used(invite)))
+        names = sorted(member.name for member in self.state.peers_of_invite(invite))
+        return format_truncated_list(names, MAX_LISTED_NAMES)
 
     def _find_peer(self, subject: Subject) -> PeerId:
         if subject.kind is SubjectKind.ID and is_peer_id(subject.value):
@@ -352,6 +391,25 @@ def _decode_stage_command(argument: str) -> log.Staged:
     if len(plan) > MAX_ENCODED_BYTES:
         raise Refused(f"expected a stage of at most {MAX_ENCODED_BYTES} bytes, got {len(plan)}")
     return log.Staged(plan, signature)
+
+
+def _return_hint(state: RunState, revoked: log.Member) -> str:
+    """Returns how to keep a revoked peer from joining under a new key, or "" if it cannot."""
+    if state.is_admission_closed and not revoked.rights.is_trusted:
+        return ""
+    if state.manifest.admission.mode == "open":
+        hint = ". The run is open, so it can join again under another name"
+        if state.manifest.format < FIRST_FORMAT_WITH_GUESTS:
+            return hint
+        return f"{hint}. To keep new peers out: decentra admission RUN_DIR --close"
+    invalid = state.revoked | state.closed_invites
+    invites = [rights.invite for rights in revoked.all_rights if rights.invite not in invalid]
+    if not any(invites):
+        return ""
+    return (
+        ". Its multi-use invite may admit it again under another name. To close that invite, and "
+        f"keep the other peers: decentra invite RUN_DIR --close invite:{invites[0]}"
+    )
 
 
 def _cooldown_hint(state: RunState) -> str:

@@ -317,7 +317,7 @@ class AveragingServer:
         )
         if previous_admission is not None and previous_admission.role is join.role:
             rights = self._trust.check_credentials(credentials).rights
-            return replace(applicant, rights=rights)
+            return replace(applicant, rights=rights, was_admitted=True)
         return self._with_invite(applicant, join)
 
     def _with_invite(self, applicant: Applicant, join: Join) -> Applicant:

@@ -6,6 +6,7 @@ from decentra.cli.app import app
 from decentra.cli.joining import join, show, store
 from decentra.cli.models import evaluate, generate, library, merge, model, pull
 from decentra.cli.organising import (
+    admission,
     bootstrap,
     host,
     init,

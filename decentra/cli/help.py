@@ -34,6 +34,8 @@ GROUPS = {
     "Organisers": {
         "simulate": "simulate federated training, and compare it with baselines",
         "invite": "create invites for more peers",
+        "admission": "close a run to new guests, or reopen it",
+        "promote": "make a guest a member",
         "revoke": "remove a peer from a run, or invalidate an invite",
         "stage": "change a run's length, learning rate schedule or dataset",
         "stop": "end a run for all peers",

@@ -23,7 +23,9 @@ from decentra.devices.run_forecast import forecast_run, host_traffic
 from decentra.errors import ConfigError
 from decentra.protocol.coordination.client_sampling import sample_size
 from decentra.protocol.coordination.progress_tracker import DEFAULT_PEERS
+from decentra.protocol.placement import num_needed_members
 from decentra.protocol.stages import describe_limits
+from decentra.runs.descriptions import base_model_name, describe_task
 from decentra.runtime.units import (
     format_bytes,
     format_count,
@@ -35,11 +37,6 @@ lazy from decentra.devices.plan import PlanRequest, fitting_share, plan_device
 lazy from decentra.devices.survey import read_machine
 
 
-def base_model_name(manifest: Manifest) -> str:
-    """Returns the display name of the pretrained model that a run fine-tunes."""
-    return manifest.hub or "a model provided by the host"
-
-
 def describe_model(manifest: Manifest, base: str | None = None) -> str:
     """Returns a description of the training task and the trainable parameter counts.
 
@@ -49,7 +46,7 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
     """
     sizes = manifest.model.size
     num_trained = sizes.trainable_dense + sizes.trainable_experts
-    task = _describe_task(manifest, base or base_model_name(manifest))
+    task = describe_task(manifest, base or base_model_name(manifest))
     text = f"{task}: {format_count(num_trained)} parameters are trained"
     num_experts = manifest.model.num_experts
     if num_experts == 1:
@@ -98,6 +95,7 @@ def describe_requirements(manifest: Manifest) -> dict[str, str]:
         "host's uplink": describe_host_uplink(manifest),
         **({"host's traffic": total} if (total := describe_host_traffic(manifest)) else {}),
         **describe_costs(manifest),
+        **({"guests": members} if (members := describe_members(manifest)) else {}),
         **({"plan": plan} if (plan := describe_plan(manifest)) else {}),
     }
 
@@ -114,6 +112,14 @@ def describe_plan(manifest: Manifest) -> str:
         f"and {run.round_steps:,.0f} steps: {format_count(run.num_tokens)} tokens{passes}, "
         f"in {format_duration(max(1, run.duration_s))}"
     )
+
+
+def describe_members(manifest: Manifest) -> str:
+    """Returns how many members a run needs for guests, or "" if it does not judge guests."""
+    count = num_needed_members(manifest)
+    if count is None or manifest.accepts_own_data:
+        return ""
+    return f"a public invite needs {count} members, which are peers with a personal invite, online"
 
 
 def describe_host_traffic(manifest: Manifest) -> str:
@@ -224,23 +230,6 @@ def describe_host_uplink(manifest: Manifest) -> str:
         peers = pluralise(num_peers, "peer")
         text += f", up to {mbit_per_s:.1f} Mbit/s for {peers}"
     return f"{text}; less if peers have open ports"
-
-
-def _describe_task(manifest: Manifest, base: str) -> str:
-    if manifest.kind is RunKind.CUSTOM:
-        return "trains a custom model"
-    if manifest.is_from_scratch:
-        return f"pretrains a model of {manifest.model.size.num_layers} layers from scratch"
-    if manifest.is_pretraining:
-        return f"continues the pretraining of {base}"
-
-    method = "LoRA adapters" if manifest.is_adapter else "full weights"
-    if not manifest.has_experts:
-        return f"fine-tunes {base} with {method}"
-    if manifest.model.size.trainable_dense:
-        shared = "attention" if manifest.is_adapter else "dense parameters"
-        return f"fine-tunes the experts and the {shared} of {base} with {method}"
-    return f"fine-tunes only the experts of {base} with {method}"
 
 
 def _describe_memory(manifest: Manifest) -> str:

@@ -30,6 +30,7 @@ MAX_FILE_ROWS = 1 << 36
 MAX_HELD_OUT_ROWS = 64
 MAX_PATH_CHARS = 150
 NUM_SEEDS = 1 << 32
+FIRST_GUEST_SHARD = 1 << 50
 NUM_STRATA = 16
 # The branch in which the Hub stores its Parquet conversion of a dataset, and its file paths.
 # A split with more than 10,000 files is spread over numbered folders.
@@ -220,8 +221,12 @@ class DatasetSpec(FrozenConfig):
         Files are often sorted by date or topic, so each epoch visits the shards with a large
         stride. With the stride alone, all seeds would give the same cyclic order. The shards are
         therefore also divided into `NUM_STRATA` contiguous blocks, each rotated by a seeded offset.
+
+        The numbers from `FIRST_GUEST_SHARD` on visit each epoch's shards in the reverse order.
         """
-        pass_number, position = divmod(number, self.num_shards)
+        pass_number, position = divmod(number % FIRST_GUEST_SHARD, self.num_shards)
+        if number >= FIRST_GUEST_SHARD:
+            position = self.num_shards - 1 - position
         purpose = f"{self.seed} pass {pass_number}"
         index = (_draw(purpose) + position * _even_stride(self.num_shards)) % self.num_shards
         stratum_size = math.ceil(self.num_shards / NUM_STRATA)

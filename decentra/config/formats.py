@@ -18,6 +18,9 @@ SUPPORTED_FORMATS = (11, 13, 14, 15)
 # The first format with each of these changes to the clipping of deltas.
 FIRST_FORMAT_WITH_PERSONAL_CLIPPING = 14  # personal invites and slow trainers are treated apart
 FIRST_FORMAT_WITH_OUTLIER_BOUND = 15
+FIRST_FORMAT_WITH_GUESTS = 15
+
+FIRST_FORMAT_WITH_BINDING_DATASET = 15  # Earlier, any peer could replace it with its own data.
 
 # The last commit that reads each format that was never released.
 _LAST_COMMITS = {

@@ -19,7 +19,7 @@ from pydantic import Field, PrivateAttr, model_validator
 
 from decentra.config.dataset import DatasetSpec, is_pinned_hub_name
 from decentra.config.expert_groups import even_shares, fixed_groups, movable_groups
-from decentra.config.formats import CURRENT_FORMAT, IMPLIED
+from decentra.config.formats import CURRENT_FORMAT, FIRST_FORMAT_WITH_BINDING_DATASET, IMPLIED
 from decentra.config.sections import (
     MAX_SYNC_ROUNDS,
     AdmissionSpec,
@@ -120,6 +120,11 @@ class Manifest(FrozenConfig):
         description="whether peers may train on chats; default: true, unless the run cannot teach "
         "the model to end an answer, because its end-of-turn token is untrained",
     )
+    allow_own_data: bool = Field(
+        False,
+        description="whether peers may train on their own --data instead of the run's public "
+        "dataset; runs of formats before 15 always allow it",
+    )
     truncate_rows: bool = Field(
         True,
         description="whether sft.max_length, if set, also truncates chats and completions; "
@@ -194,6 +199,8 @@ class Manifest(FrozenConfig):
     def _check_sync(self) -> None:
         if self.dataset is not None:
             raise ValueError(describe_wrong_mode("a public dataset", self.mode))
+        if self.outer.judges_guests:
+            raise ValueError(describe_wrong_mode("outer.judges_guests", self.mode))
         if self.stop.tokens is not None:
             raise ValueError(describe_wrong_mode("stop.tokens", self.mode))
         if self.stop.min_rounds is not None:
@@ -211,6 +218,10 @@ class Manifest(FrozenConfig):
     def _check_async(self) -> None:
         if self.stop.epochs is not None:
             raise ValueError(describe_wrong_mode("--epochs (stop.epochs)", self.mode))
+        if self.outer.judges_guests and (
+            self.placement.has_fixed_shares or not self.outer.clipping
+        ):
+            raise ValueError("outer.judges_guests: expected outer.clipping, and movable experts")
         if self.stop.patience_s is not None:
             raise ValueError(describe_wrong_mode("--patience (stop.patience_s)", self.mode))
 
@@ -281,6 +292,20 @@ class Manifest(FrozenConfig):
         has_text = self.dataset is not None and self.dataset.is_plain_text
         is_continued = self.model.is_pretrained and has_text and not self.is_adapter
         return self.is_from_scratch or is_continued
+
+    @property
+    def accepts_own_data(self) -> bool:
+        """Whether peers may train on their own data. If not, all read the public dataset."""
+        is_binding = self.dataset is not None and self.format >= FIRST_FORMAT_WITH_BINDING_DATASET
+        return self.allow_own_data or not is_binding
+
+    def check_own_data(self) -> None:
+        """Raises ConfigError unless peers may train on their own data."""
+        if not self.accepts_own_data:
+            raise ConfigError(
+                f"run '{self.name}' trains only on its public dataset, so join without --data. To "
+                "read a local copy of that dataset, pass its folder as --dataset"
+            )
 
     @property
     def has_stages(self) -> bool:

@@ -32,6 +32,7 @@ DEFAULT_SYNC_ROUNDS = 20  # The default number of rounds in a sync run.
 # The maximum number of rounds in a sync run. It bounds the size of the run's state, which stores a
 # value per peer and round.
 MAX_SYNC_ROUNDS = 2000
+MAX_PEERS = 4096
 MAX_SENDERS = 256  # The report of an update lists its deltas, and must fit into one frame.
 
 _BIT_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", re.IGNORECASE)
@@ -310,6 +311,12 @@ class OuterSpec(FrozenConfig):
         description="clip deltas to limit each peer's influence on the model; disable clipping "
         "only if the peers trust each other",
     )
+    judges_guests: bool = Field(
+        False,
+        description="async: once the run has members (peers with a personal invite), the deltas of "
+        "all other peers count only as far as they agree with the members'; default: enabled on a "
+        "public dataset",
+    )
     max_weight: float = Field(
         2.0,
         ge=1,
@@ -417,8 +424,9 @@ class AdmissionSpec(FrozenConfig):
     max_peers: int = Field(
         64,
         ge=1,
-        le=4096,
-        description="maximum number of simultaneously connected peers, excluding the host",
+        le=MAX_PEERS,
+        description="maximum number of simultaneously connected peers, excluding the host; "
+        "default: 64, or stop.peers if that is more",
     )
 
 

@@ -49,6 +49,7 @@ def find_problems(manifest: Manifest) -> list[str]:
         _check_passes,
         _check_round_steps,
         _check_num_rounds,
+        _check_slots,
     )
     return [problem for check in checks if (problem := check(manifest))]
 
@@ -252,6 +253,16 @@ def _check_round_steps(manifest: Manifest) -> str:
         "peers would synchronise too rarely: a gaming GPU would take about "
         f"{run.round_steps:,.0f} steps per round, but the default hyperparameters were only tested "
         f"with up to {max_steps}. Use a larger batch size"
+    )
+
+
+def _check_slots(manifest: Manifest) -> str:
+    num_slots = manifest.admission.max_peers
+    if (manifest.stop.peers or 0) <= num_slots:
+        return ""
+    return (
+        f"the run would never begin, because it waits for {manifest.stop.peers} peers and admits "
+        f"only {num_slots}. Lower --peers, or raise admission.max_peers"
     )
 
 

@@ -52,6 +52,7 @@ HOST_PROCESS_BYTES = 0.5e9
 # The host uses one thread per this many weights, limited by its CPU cores.
 WEIGHTS_PER_HOST_THREAD = 8 * MAX_ELEMENTS
 MAX_HOST_THREADS = 8
+JUDGE_BYTES_PER_WEIGHT = 2.3  # The guests' drift in bf16, and the last update.
 # The following constants are numbers of fp32 copies of the respective tensors.
 HOST_THREAD_COPIES = 12.0  # Working memory for the fragment that one thread processes (estimated).
 DISK_COPIES = 5.0  # Two checkpoints, later updates and a checkpoint being written (measured: 4.7).
@@ -295,6 +296,8 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
         held_bytes += CODECS[FINE_CODEC].max_size(((0, num_trainable),))
     estimates["host_memory_bytes"] += held_bytes
     estimates["host_disk_bytes"] += held_bytes
+    if manifest.outer.judges_guests:
+        estimates["host_memory_bytes"] += JUDGE_BYTES_PER_WEIGHT * num_trainable
     if manifest.is_sync:
         estimates |= _total_traffic(manifest, workload.num_experts)
         estimates["history_bytes"] = min(

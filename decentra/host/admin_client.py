@@ -64,6 +64,14 @@ class AdminClient:
         """Closes an invite to new peers. Peers that have already joined with it are unaffected."""
         return await self._send("close", invite_id)
 
+    async def change_admission(self, *, is_closed: bool) -> str:
+        """Closes the run to new peers with a shared or open invite, or opens it to them again."""
+        return await self._send("admission", "close" if is_closed else "open")
+
+    async def promote(self, subject: Subject) -> str:
+        """Makes a guest a member."""
+        return await self._send("promote", str(subject))
+
     async def expect(self, invitee: log.Participant) -> str:
         """Makes the rounds of a synchronous run wait for a peer that was invited by name."""
         return await self._send("expect", serialization.to_bytes(invitee).decode())
@@ -92,13 +100,17 @@ class AdminClient:
         Raises:
             ConfigError: `plan` raised this error, or the serialised stage is too large.
         """
+        staged = sign_stage(self._key, self._run_id, plan(await self.read_state()))
+        return await self._send("stage", encode_stage_command(staged))
+
+    async def read_state(self) -> RunState:
+        """Returns the run's current state."""
         answer = (await self._send("snapshot", "")).encode()
         state = RunState(self._run.manifest())
         snapshot = serialization.from_bytes(log.Snapshot, answer, max_bytes=MAX_ENTRY_BYTES)
         state.check(snapshot)
         state.apply(1, snapshot)
-        staged = sign_stage(self._key, self._run_id, plan(state))
-        return await self._send("stage", encode_stage_command(staged))
+        return state
 
     async def plan_rollback(self, target: int | str, lr_factor: float | None) -> RollbackPlan:
         """Returns the target weights of a rollback and a description of the discarded work.

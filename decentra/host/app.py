@@ -12,6 +12,7 @@ runs, but creates no invites.
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
@@ -25,9 +26,11 @@ from decentra.errors import PortTaken
 from decentra.host.alerts import WarningReporter
 from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
 from decentra.host.expected_peers import expect_uses
+from decentra.host.guests import describe_shared_invite, is_safe_to_post, note_members
 from decentra.host.invitees import manage_invitees, saved_invitees
 from decentra.host.invites import Invitees, describe_participants, host_tokens, participant_warnings
 from decentra.host.presence import PresenceReporter
+from decentra.host.public_invite import get_public_invite, has_public_invite, note_public_invite
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
 from decentra.monitoring.tracking.supervisor import Tracker, run_tracker
 from decentra.protocol import log, timing
@@ -67,6 +70,7 @@ from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE
 lazy from decentra.gossip.p2p.address import Address, parse_multiaddr
 lazy from decentra.gossip.service_pipe import serve_pipes
+lazy from decentra.host.publishing import Publisher
 lazy from decentra.monitoring.page import host_status, serve_host_page
 lazy from decentra.peer.agent import Agent
 lazy from decentra.peer.app import open_peer
@@ -89,6 +93,8 @@ class HostOptions:
         page_listen_host: The IP address that the web page listens on.
         relay: The address of a public bootstrap node that relays connections to this host.
         trackers: The experiment trackers that receive the run's curves.
+        export_rounds: The rounds between two exports of the model.
+        hub_repository: The repository to upload exports to. The final model is then exported too.
     """
 
     address: AddressChoice
@@ -100,6 +106,8 @@ class HostOptions:
     page_listen_host: str = LOOPBACK
     relay: str | None = None
     trackers: tuple[Tracker, ...] = ()
+    export_rounds: int | None = None
+    hub_repository: str | None = None
 
 
 @dataclass(frozen=True)
@@ -112,12 +120,13 @@ class HostAddresses:
         bootstrap: The multiaddresses of the bootstrap node.
         endpoint: The addresses of the averaging service, with related notices and warnings.
         page_url: The URL of the web page. Empty if there is no page.
-        organiser_page_url: The URL of the organiser's version of the page, which also shows the
-            invite.
+        organiser_page_url: The URL of the organiser's version of the page, which also shows
+            warnings, each peer's details and the first of `invites`.
         end_reason: The reason why the run has ended, or None if peers can still join it.
         waits_for: A description of the peers that the run will wait for. May be empty.
         participant_warnings: Warnings about conflicts between the invites and the run's settings or
             state.
+        public_invite: The invite that the web page shows to every visitor, or "".
     """
 
     invites: dict[str, Invite]
@@ -128,6 +137,7 @@ class HostAddresses:
     end_reason: str | None = None
     waits_for: str = ""
     participant_warnings: Sequence[str] = ()
+    public_invite: str = ""
 
 
 async def run_host(
@@ -177,6 +187,11 @@ async def run_host(
         run_optional_task(stack, warnings.run(lambda: _collect_warnings(running, run)), events)
         for tracker in options.trackers:
             run_optional_task(stack, run_tracker(tracker, run.root, events), events)
+        if options.export_rounds or options.hub_repository:
+            state = running.service.coordinator.state
+            publisher = Publisher(run, state, events, options.export_rounds, options.hub_repository)
+            run_optional_task(stack, publisher.keep_exporting(), events)
+            run_optional_task(stack, publisher.keep_uploading(), events)
 
         advertised = log.Advertised(addresses.endpoint.services)
         run_optional_task(stack, running.service.submit_command(advertised), events)
@@ -267,6 +282,9 @@ async def _open_to_peers(
     invites = {}
     if run.run_key_file.exists():
         invites = make_invites(run, options.invitees, state, bootstrap, endpoint.services)
+        _note_invitees(run, options.invitees, state, invites)
+    chain = running.server.identity.chain
+    open_invite = Invite(chain.run_id, chain.run_public, bootstrap, endpoint.services).for_others()
 
     page_host = options.page_listen_host
     if page_host in ("0.0.0.0", "::"):
@@ -276,7 +294,8 @@ async def _open_to_peers(
         running.service,
         running.evaluations,
         folder,
-        get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode().partition("\n")[0],
+        get_public_invite=lambda: get_public_invite(run, state, open_invite, time.time()),
+        get_host_invite=lambda: (folder.read(INVITE_FILE) or b"").decode().partition("\n")[0],
         listen_host=options.page_listen_host,
         public_host=page_host,
         port=options.page_port,
@@ -285,6 +304,9 @@ async def _open_to_peers(
     page_url, organiser_page_url = await stack.enter_async_context(pages)
     end_reason = state.stop_reason if state.is_over else None
     invitees = [invitee.name for invitee in saved_invitees(run).values()]
+    warnings = participant_warnings(options.invitees, state)
+    if invites and options.invitees.is_shared(state.manifest):
+        warnings += filter(None, [with_folder(describe_shared_invite(run, state), run.root)])
     return HostAddresses(
         invites,
         bootstrap,
@@ -293,8 +315,22 @@ async def _open_to_peers(
         organiser_page_url,
         end_reason,
         waits_for=with_folder(describe_participants(options.invitees, state, invitees), run.root),
-        participant_warnings=participant_warnings(options.invitees, state),
+        participant_warnings=warnings,
+        public_invite=get_public_invite(run, state, open_invite, time.time()),
     )
+
+
+def _note_invitees(
+    run: RunDir, invitees: Invitees, state: RunState, invites: dict[str, Invite]
+) -> None:
+    manifest = state.manifest
+    if invitees.names and manifest.outer.judges_guests:
+        note_members(run)
+    # After its invite was closed, a restarted host prints a new one. That must not appear on the
+    # page unasked.
+    is_first = manifest.admission.mode != "open" and not has_public_invite(run)
+    if invitees.is_shared(manifest) and is_first and is_safe_to_post(run, state):
+        note_public_invite(run, invites[""])
 
 
 async def open_storage_peer(

@@ -13,6 +13,7 @@ from pathlib import Path
 from decentra.errors import Refused, RejectedPayload, Unreachable
 from decentra.host.admin_client import AdminClient
 from decentra.host.expected_peers import count_expected
+from decentra.host.guests import has_invited_members, note_members
 from decentra.protocol import log, participation, serialization, timing
 from decentra.protocol.auth.credentials import Token
 from decentra.runs.run_dir import RunDir
@@ -74,13 +75,19 @@ def saved_invitees(run: RunDir) -> dict[Path, log.Participant]:
 async def manage_invitees(run: RunDir, service: Service) -> None:
     """Adds saved invitees as participants, and closes their invites on expiry, until cancelled.
 
-    It also keeps the number of peers that multi-use invites admit up to date.
+    It also keeps the number of peers that multi-use invites admit up to date, and records when a
+    run that judges its guests has members.
     """
     while True:
         for path, invitee in saved_invitees(run).items():
             await service.submit_command(invitee)
             with suppress(OSError):  # repeating the order has no effect
                 path.unlink()
+        if not service.coordinator.state.judges_guests and has_invited_members(run):
+            await service.submit_command(log.MembersInvited())
+        if service.coordinator.state.judges_guests and not has_invited_members(run):
+            with suppress(OSError):  # `decentra invite` then warns without need
+                note_members(run)
         for invite in participation.expired_invites(service.coordinator.state, time.time()):
             await service.submit_command(log.InviteClosed(invite))
         coordinator = service.coordinator

@@ -22,6 +22,7 @@ from decentra.protocol.coordination.progress_tracker import DEFAULT_PEERS
 from decentra.protocol.run_state import RunState
 
 INVITE_ID_CHARS = 16
+MIN_CROWD = 10  # An invite for fewer peers is assumed to go to people whom the organiser knows.
 TRUSTED_IGNORED_WARNING = "--trusted has no effect in a sync run: only the host merges its deltas."
 
 
@@ -58,6 +59,11 @@ class Invitees:
     def is_open_invite(self, manifest: Manifest) -> bool:
         """Returns whether the invite is for everyone, and so has no token."""
         return manifest.admission.mode == "open" and self == Invitees()
+
+    def is_shared(self, manifest: Manifest) -> bool:
+        """Returns whether the invite is meant for a crowd, which may include strangers."""
+        is_for_crowd = (self.uses or 1) >= MIN_CROWD and not self.is_trusted
+        return is_for_crowd or self.is_open_invite(manifest)
 
     def tokens(self, expires_at_s: int = 0) -> list[Token]:
         """Returns a new token for each invite."""

@@ -68,7 +68,7 @@ class EvaluationLog:
             self._add(evaluation)
 
     def read(self) -> list[PeerEvaluation]:
-        """Returns all evaluations, oldest first per peer, omitting revoked (banned) peers."""
+        """Returns all evaluations, oldest first per peer, omitting guests and revoked peers."""
         self.sample()  # `pull` asks at once when the final losses have ended the run
         return self._valid_records()
 
@@ -115,8 +115,11 @@ class EvaluationLog:
         self._must_rewrite = True
 
     def _valid_curves(self) -> list[list[PeerEvaluation]]:
-        revoked = self._coordinator.state.revoked
-        return [curve for peer, curve in self._curves.items() if peer not in revoked]
+        state = self._coordinator.state
+        curves = self._curves.items()
+        return [
+            curve for peer, curve in curves if not (peer in state.revoked or state.is_guest(peer))
+        ]
 
     def _valid_records(self) -> list[PeerEvaluation]:
         return [record for curve in self._valid_curves() for record in curve]

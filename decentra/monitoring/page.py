@@ -1,19 +1,23 @@
-"""Serves the host's read-only web page, which shows the status of a run.
+"""Serves the host's read-only web page, which presents a run to its volunteers.
 
 Every URL path must begin with a secret. Otherwise the server responds with 404. There are two
-secrets: one to share with peers, and one for the organiser. The organiser's page also shows the
-invite, but only to a browser on the host's machine.
+secrets: one that may be posted in public, and one for the organiser. The organiser's page adds the
+warnings and each peer's details. To a browser on the host's machine, it also shows the host's
+invite, which may be a personal one.
+
+Browsers poll cached responses, so the work to build them does not grow with the number of visitors.
 """
 
 import asyncio
 import errno
 import json
+import math
 import secrets
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import replace
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -21,28 +25,36 @@ import segno
 import uvicorn
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import Response, StreamingResponse
+from starlette.responses import Response
 from starlette.routing import Route
 
 from decentra.averaging.service import Service
 from decentra.errors import PortTaken
 from decentra.monitoring.evaluation_log import EvaluationLog
+from decentra.monitoring.leaderboard import Leaderboard
 from decentra.monitoring.metrics import RunCurves, run_curves
-from decentra.monitoring.page_data import longest_curves, public_status
+from decentra.monitoring.page_data import (
+    list_contributors,
+    organiser_details,
+    page_curves,
+    public_summary,
+)
 from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.run_state import RunState
+from decentra.runs.exporting.credit import Credit
+from decentra.runtime.event_loop import run_optional_task
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
-from decentra.runtime.transport.listener import Listener, bind
+from decentra.runtime.transport.listener import Connection, Listener, bind
 from decentra.runtime.transport.reachability import Scope, get_scope
 from decentra.storage.files import Folder
 
 SECRETS_FILE = "page"
 PORT = 7412  # falls back to any free port if this one is in use
-REFRESH_INTERVAL_S = 2.0
+MIN_CACHE_S = 1.0
 MAX_TIME_FRACTION = 0.01  # cap on the fraction of time spent rebuilding each cached response
-MAX_BROWSERS = 50
 MAX_UNAUTHENTICATED = 64  # maximum number of unauthenticated connections
 
 _STATIC_DIR = Path(__file__).parent / "static"
@@ -62,10 +74,30 @@ _SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
 }
 _NO_STORE = {"Cache-Control": "no-store"}
+_JSON = "application/json"
 
-GetStatus = Callable[[], Awaitable[RunReport]]
-GetCurves = Callable[[], RunCurves]
-_Endpoint = Callable[[Request], Awaitable[Response]]
+_Endpoint = Callable[[Request], Response]
+
+
+@dataclass(frozen=True)
+class PageSource:
+    """The callbacks that provide the page's content.
+
+    Attributes:
+        state: The run's state, which the host keeps up to date.
+        get_status: Returns the run's status report.
+        get_curves: Returns the run's curves.
+        get_credit: Returns the contributors' tokens in the newest weights.
+        get_public_invite: Returns the invite that every visitor may see, or "".
+        get_host_invite: Returns the invite for the organiser's page.
+    """
+
+    state: RunState
+    get_status: Callable[[], RunReport]
+    get_curves: Callable[[], RunCurves]
+    get_credit: Callable[[], Credit]
+    get_public_invite: Callable[[], str]
+    get_host_invite: Callable[[], str]
 
 
 def host_status(service: Service, evaluations: EvaluationLog, run_dir: Path | None) -> RunReport:
@@ -80,7 +112,9 @@ async def serve_host_page(
     service: Service,
     evaluations: EvaluationLog,
     folder: Folder,
-    get_invite: Callable[[], str],
+    *,
+    get_public_invite: Callable[[], str],
+    get_host_invite: Callable[[], str],
     listen_host: str,
     public_host: str,
     port: int | None = None,
@@ -92,11 +126,12 @@ async def serve_host_page(
         service: The run's coordinator, which provides the status.
         evaluations: The losses reported by the run's peers.
         folder: Stores the secrets, so that the URLs survive a restart.
-        get_invite: Returns the invite for the organiser's page.
+        get_public_invite: Returns the invite that every visitor may see, or "".
+        get_host_invite: Returns the invite for the organiser's page.
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URLs.
         port: The port to listen on. 0 selects any free port, and None tries `PORT` first.
-        run_dir: The run directory, for use in the commands that the page suggests.
+        run_dir: The run directory, for use in the commands that the organiser's page suggests.
 
     Yields:
         The URL to share, and the organiser's loopback URL. Each is empty if it is unavailable.
@@ -104,22 +139,19 @@ async def serve_host_page(
     Raises:
         PortTaken: The page cannot listen on `listen_host`, or on the explicitly requested port.
     """
-
-    async def get_status() -> RunReport:
-        return host_status(service, evaluations, run_dir)
-
-    secret, organiser_secret = _load_or_create_secrets(folder)
-    server = serve_page(
-        get_status,
-        lambda: run_curves(evaluations.read()),
-        secret,
-        listen_host,
-        public_host,
-        organiser_secret=organiser_secret,
-        get_invite=get_invite,
-        port=port,
+    leaderboard = Leaderboard(service)
+    source = PageSource(
+        state=service.coordinator.state,
+        get_status=lambda: host_status(service, evaluations, run_dir),
+        get_curves=lambda: run_curves(evaluations.read()),
+        get_credit=leaderboard.get_credit,
+        get_public_invite=get_public_invite,
+        get_host_invite=get_host_invite,
     )
+    secret, organiser_secret = _load_or_create_secrets(folder)
+    server = serve_page(source, secret, organiser_secret, listen_host, public_host, port=port)
     async with AsyncExitStack() as stack:
+        run_optional_task(stack, leaderboard.run(), service.events)
         try:
             url = await stack.enter_async_context(server)
         except OSError as error:
@@ -143,32 +175,27 @@ async def serve_host_page(
 
 @asynccontextmanager
 async def serve_page(
-    get_status: GetStatus,
-    get_curves: GetCurves,
+    source: PageSource,
     secret: str,
+    organiser_secret: str,
     listen_host: str,
     public_host: str,
     *,
-    organiser_secret: str = "",
-    get_invite: Callable[[], str] = lambda: "",
     port: int | None = None,
 ) -> AsyncIterator[str]:
-    """Serves the page until the context exits, and yields its URL.
+    """Serves the page until the context exits, and yields its public URL.
 
     Args:
-        get_status: Returns the run's current state.
-        get_curves: Returns the run's curves.
-        secret: The first segment of every path.
+        source: The page's content.
+        secret: The first segment of every public path.
+        organiser_secret: The first segment of the organiser's paths.
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URL.
-        organiser_secret: A second secret. URLs that use it also show the invite.
-        get_invite: Returns the invite for the organiser's page.
         port: The port to listen on. 0 selects any free port, and None tries `PORT` first.
 
     Raises:
         OSError: The server cannot listen.
     """
-    organiser_secret = organiser_secret or secret
     public_socket = _bind_preferred_port(listen_host) if port is None else bind(listen_host, port)
     loopback_socket = bind(LOOPBACK, 0)
     listener = Listener(
@@ -176,14 +203,7 @@ async def serve_page(
         loopback_socket.getsockname()[1],
         max_unauthenticated=MAX_UNAUTHENTICATED,
     )
-    endpoints = _PageEndpoints(
-        get_status=get_status,
-        get_curves=get_curves,
-        get_invite=get_invite,
-        secret=secret,
-        organiser_secret=organiser_secret,
-        listener=listener,
-    )
+    endpoints = _PageEndpoints(source, secret, organiser_secret, listener)
     config = uvicorn.Config(
         Starlette(routes=endpoints.routes()),
         log_config=None,
@@ -198,7 +218,6 @@ async def serve_page(
         address = join_address(public_host, public_socket.getsockname()[1])
         yield f"http://{address}/{secret}/"
     finally:
-        endpoints.end_streams()
         server.should_exit = True
         await listener.close()
         await asyncio.gather(server_task, return_exceptions=True)
@@ -212,57 +231,46 @@ class _ServerWithoutSignals(uvicorn.Server):
         yield
 
 
-class _JsonCache:
-    """Caches a JSON response for all browsers. Responses that are slow to build expire later."""
+class _CachedResponse:
+    """Caches a response for all browsers. Responses that are slow to build expire later."""
 
-    def __init__(self, build: Callable[[], Awaitable[object]]) -> None:
+    def __init__(self, build: Callable[[], str], media_type: str = _JSON) -> None:
         self._build = build
-        self._lock = asyncio.Lock()
-        self._json = ""
-        self._expires_s = 0.0
+        self._media_type = media_type
+        self._body = b""
+        self._expires_s = -math.inf
 
-    async def get_json(self) -> str:
-        async with self._lock:
-            start_s = time.monotonic()
-            if start_s > self._expires_s:
-                self._json = json.dumps(await self._build())
-                end_s = time.monotonic()
-                pause_s = (end_s - start_s) / MAX_TIME_FRACTION
-                self._expires_s = max(start_s + REFRESH_INTERVAL_S / 2, end_s + pause_s)
-            return self._json
+    def __call__(self, _request: Request) -> Response:
+        if time.monotonic() > self._expires_s:
+            start_cpu_s = time.thread_time()
+            self._body = self._build().encode()
+            pause_s = (time.thread_time() - start_cpu_s) / MAX_TIME_FRACTION
+            self._expires_s = time.monotonic() + max(MIN_CACHE_S, pause_s)
+        return Response(self._body, media_type=self._media_type, headers=_NO_STORE)
 
 
 class _PageEndpoints:
     """The request handlers of the page."""
 
     def __init__(
-        self,
-        *,
-        get_status: GetStatus,
-        get_curves: GetCurves,
-        get_invite: Callable[[], str],
-        secret: str,
-        organiser_secret: str,
-        listener: Listener,
+        self, source: PageSource, secret: str, organiser_secret: str, listener: Listener
     ) -> None:
-        self._get_status = get_status
-        self._get_curves = get_curves
-        self._get_invite = get_invite
+        self._source = source
         self._secret = secret
         self._organiser_secret = organiser_secret
         self._listener = listener
-        self._status_cache = _JsonCache(self._build_status)
-        self._curves_cache = _JsonCache(self._build_curves)
-        self._closed = asyncio.Event()
-        self._num_streams = 0
+        self._cached_details = _CachedResponse(self._build_details)
+        self._cached_metrics = _CachedResponse(self._build_metrics, "text/plain; version=0.0.4")
 
     def routes(self) -> list[Route]:
         endpoints: dict[str, _Endpoint] = {
             "": self._static_file,
-            "curves": self._curves,
-            "events": self._events,
-            "invite": self._invite,
+            "run": _CachedResponse(self._build_summary),
+            "leaderboard": _CachedResponse(self._build_leaderboard),
+            "curves": _CachedResponse(self._build_curves),
             "metrics": self._metrics,
+            "details": self._details,
+            "invite": self._invite,
             "{name}": self._static_file,
         }
         return [
@@ -270,75 +278,77 @@ class _PageEndpoints:
             for path, endpoint in endpoints.items()
         ]
 
-    def end_streams(self) -> None:
-        self._closed.set()
-
-    def _require_secret(self, endpoint: _Endpoint) -> _Endpoint:
+    def _require_secret(self, endpoint: _Endpoint) -> Callable[[Request], Awaitable[Response]]:
         async def guarded(request: Request) -> Response:
             secret = request.path_params["secret"]
             if not _matches_any_secret(secret.encode(), (self._secret, self._organiser_secret)):
                 return Response("not found", 404)
             # Mark the connection as authenticated, so that `MAX_UNAUTHENTICATED` no longer applies
             # to it.
-            client_port = request.client.port if request.client else 0
-            connection = self._listener.connection_from(client_port)
+            connection = self._get_connection(request)
             if connection is not None:
                 self._listener.admit(connection, owner=secret)
-            response = await endpoint(request)
+            response = endpoint(request)
             response.headers.update(_SECURITY_HEADERS)
             return response
 
         return guarded
 
-    async def _static_file(self, request: Request) -> Response:
+    def _get_connection(self, request: Request) -> Connection | None:
+        return self._listener.connection_from(request.client.port if request.client else 0)
+
+    def _is_organiser(self, request: Request) -> bool:
+        secret = request.path_params["secret"]
+        return _matches_any_secret(secret.encode(), (self._organiser_secret,))
+
+    def _metrics(self, request: Request) -> Response:
+        # The metrics have the warnings and all peers, and the URL of a run with guests is posted.
+        if self._source.state.judges_guests and not self._is_organiser(request):
+            return Response("not found", 404)
+        return self._cached_metrics(request)
+
+    def _static_file(self, request: Request) -> Response:
         path = _STATIC_DIR / request.path_params.get("name", "index.html")
-        if path.parent != _STATIC_DIR or not path.is_file():
+        if path not in _STATIC_DIR.iterdir():
             return Response("not found", 404)
         return Response(path.read_bytes(), media_type=_MEDIA_TYPES.get(path.suffix, "text/plain"))
 
-    async def _build_status(self) -> object:
-        return public_status(await self._get_status())
+    def _build_summary(self) -> str:
+        source = self._source
+        invite = source.get_public_invite()
+        summary = public_summary(source.state, source.get_status(), source.get_credit(), invite)
+        return json.dumps(summary)
 
-    async def _build_curves(self) -> object:
-        return {name: longest_curves(curves) for name, curves in self._get_curves().items()}
+    def _build_leaderboard(self) -> str:
+        source = self._source
+        return json.dumps(list_contributors(source.state, source.get_status(), source.get_credit()))
 
-    async def _curves(self, _request: Request) -> Response:
-        return Response(await self._curves_cache.get_json(), media_type="application/json")
+    def _build_curves(self) -> str:
+        return json.dumps(page_curves(self._source.get_curves(), self._source.state.manifest))
 
-    async def _invite(self, request: Request) -> Response:
-        """Returns the invite as text and as a QR code. Both are empty except for the organiser."""
-        secret = request.path_params["secret"]
-        is_organiser = _matches_any_secret(secret.encode(), (self._organiser_secret,))
+    def _build_metrics(self) -> str:
+        return format_metrics(self._source.get_status())
+
+    def _build_details(self) -> str:
+        return json.dumps(organiser_details(self._source.get_status()))
+
+    def _details(self, request: Request) -> Response:
+        """Returns the organiser's part of the page, or null for other visitors."""
+        if not self._is_organiser(request):
+            return Response("null", media_type=_JSON)
+        return self._cached_details(request)
+
+    def _invite(self, request: Request) -> Response:
+        """Returns the host's invite as text and as a QR code, but only to the organiser."""
         # The page has no TLS, so the invite must not leave this machine.
-        connection = self._listener.connection_from(request.client.port if request.client else 0)
+        connection = self._get_connection(request)
         is_local = connection is not None and get_scope(connection.address) is Scope.MACHINE
-        invite = self._get_invite() if is_organiser and is_local else ""
+        invite = self._source.get_host_invite() if self._is_organiser(request) and is_local else ""
         qr_code = ""
         if invite:
             qr_code = segno.make(invite, error="l").svg_data_uri(scale=3, border=2, light="white")
         body = {"invite": invite, "picture": qr_code}
-        return Response(json.dumps(body), media_type="application/json", headers=_NO_STORE)
-
-    async def _metrics(self, _request: Request) -> Response:
-        status = await self._get_status()
-        return Response(format_metrics(status), media_type="text/plain; version=0.0.4")
-
-    async def _events(self, _request: Request) -> Response:
-        if self._num_streams >= MAX_BROWSERS:
-            return Response("too many browsers have this page open; try again later", 503)
-        return StreamingResponse(self._stream(), media_type="text/event-stream", headers=_NO_STORE)
-
-    async def _stream(self) -> AsyncIterator[str]:
-        """Periodically yields the status as a server-sent event."""
-        self._num_streams += 1
-        try:
-            while not self._closed.is_set():
-                yield f"data: {await self._status_cache.get_json()}\n\n"
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(REFRESH_INTERVAL_S):
-                        await self._closed.wait()
-        finally:
-            self._num_streams -= 1
+        return Response(json.dumps(body), media_type=_JSON, headers=_NO_STORE)
 
 
 def _load_or_create_secrets(folder: Folder) -> tuple[str, str]:

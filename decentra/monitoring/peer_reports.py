@@ -1,8 +1,9 @@
 """Builds the entry of each peer in a status report. This module performs no I/O."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, replace
 
+from decentra.deltas.verdicts import Verdict
 from decentra.ids import PeerId
 from decentra.monitoring.report import PeerReport
 from decentra.protocol import log
@@ -18,6 +19,14 @@ def latest_commits(run: RunStatus) -> dict[PeerId, int]:
     """Maps each listed peer to its latest commit. Peers without a merged delta are omitted."""
     members = [run.state.members.get(peer.peer) for peer in run.swarm.peers]
     return {member.peer: member.contributed for member in members if member and member.contributed}
+
+
+def current_members(peers: Iterable[PeerReport]) -> list[PeerReport]:
+    """Returns the peers whose reports enter the run's figures and warnings.
+
+    These are all peers except guests and those that were revoked.
+    """
+    return [peer for peer in peers if peer["verdict"] is None and peer["absence"] != "revoked"]
 
 
 def _shown_peers(run: RunStatus) -> list[PeerView]:
@@ -37,10 +46,10 @@ def _shown_peers(run: RunStatus) -> list[PeerView]:
 
 def _describe_absence(peer: PeerView, state: RunState) -> str:
     participant = state.participants.get(peer.name, log.Participant(peer.name))
-    if peer.is_live:
-        return ""
     if (peer.peer or participant.invite) in state.revoked:
         return "revoked"
+    if peer.is_live:
+        return ""
     if participant.is_excused:
         return "excused"
     if not peer.peer:
@@ -66,10 +75,18 @@ def report_peers(run: RunStatus, coverage: Mapping[str, float]) -> list[PeerRepo
             coverage=coverage.get(peer.name, unenrolled) if peer.role is Role.TRAINER else None,
             absence=_describe_absence(peer, run.state),
             num_merged_tokens=merged_tokens.get(peer.peer, 0),
+            verdict=_describe_verdict(peer, run.state),
             is_log_blocked=run.diagnostics.is_disk_full and peer.peer == run.state.host,
         )
         for peer in _shown_peers(run)
     ]
+
+
+def _describe_verdict(peer: PeerView, state: RunState) -> str | None:
+    member = state.members.get(peer.peer)
+    if not state.is_guest(peer.peer) or peer.peer in (NO_PEER, state.host):
+        return None
+    return str((member and member.verdict) or Verdict.ON_PROBATION)
 
 
 def _peer_report(
@@ -81,6 +98,7 @@ def _peer_report(
     coverage: float | None,
     absence: str,
     num_merged_tokens: int,
+    verdict: str | None,
     is_log_blocked: bool,
 ) -> PeerReport:
     counters = peer.counters
@@ -104,6 +122,7 @@ def _peer_report(
         absence=absence,
         is_participating=is_participating,
         is_trusted=peer.is_trusted,
+        verdict=verdict,
         experts=list(peer.experts),
         state=counters.state,
         num_steps=work.num_steps,
@@ -129,5 +148,5 @@ def _peer_report(
         num_merged_tokens=num_merged_tokens,
         is_non_finite=peer.is_live and counters.is_non_finite,
         is_disk_full=is_log_blocked or (peer.is_live and counters.is_disk_full),
-        rescued_round=None if absence == "revoked" else counters.rescued_round,
+        rescued_round=counters.rescued_round,
     )

@@ -73,6 +73,7 @@ class _StatusCollector(Collector):
         peers = [
             (run | {"peer": peer["name"], "peer_id": short(peer["peer"])}, peer)
             for peer in status["peers"]
+            if peer["absence"] != "revoked"
         ]
         for metric in RUN_METRICS:
             yield _family(metric, [(run, status)])

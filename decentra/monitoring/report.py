@@ -22,6 +22,7 @@ class PeerReport(TypedDict):
     absence: str  # "away", "not joined", "excused" or "revoked"; "" if it is connected or done
     is_participating: bool
     is_trusted: bool  # whether the peer may act as a reducer
+    verdict: str | None  # "counts", or why a guest's latest delta did not; None unless a guest
     experts: list[int]
     state: str  # for display: "training", "fetching weights", ...
     num_steps: int
@@ -99,6 +100,7 @@ class RunReport(TypedDict):
     is_stopping: bool
     is_over: bool
     reason: str  # why the run is stopping or has ended
+    is_admission_closed: bool  # whether new peers with a shared or open invite are refused
     num_live: int
     num_participating: int
     num_commits: int  # log entries with updates; a round may take several
@@ -137,6 +139,7 @@ class RunReport(TypedDict):
     clipping: str  # a warning about peers whose deltas are often clipped
     mixed_bits: str  # a warning if only some peers use 4-bit frozen weights
     left_out_warning: str  # a warning if a peer skips many dataset rows
+    own_data_warning: str  # a warning if a peer has replaced the public dataset unasked
     round_length: str  # a warning if the local steps per round are outside the tested range
     few_rounds: str  # a warning if a pretraining run will have too few rounds
     stages: list[StageReport]  # oldest first; empty unless the run can have stages

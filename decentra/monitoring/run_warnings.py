@@ -8,6 +8,7 @@ from typing import Literal
 from decentra.config import Manifest
 from decentra.config.sections import MIN_PRETRAINING_ROUNDS
 from decentra.config.sft import MEASURED_ROUND_STEPS
+from decentra.monitoring.peer_reports import current_members
 from decentra.monitoring.report import PeerReport, RunReport
 from decentra.monitoring.summary import MAX_NAMED_PEERS
 from decentra.protocol.run_state import RunState
@@ -73,6 +74,22 @@ def skipped_rows_warning(peers: Sequence[PeerReport]) -> str:
     )
 
 
+def describe_own_data(peers: Sequence[PeerReport], manifest: Manifest) -> str:
+    """Returns a warning if peers replace the dataset without the organiser's permission, or "".
+
+    A run of an earlier format cannot refuse that. Only a peer with its own data reports a number
+    of rows.
+    """
+    names = [peer["name"] for peer in peers if peer["num_rows"] is not None]
+    if manifest.dataset is None or manifest.allow_own_data or not names:
+        return ""
+    return (
+        "These peers train on their own data instead of the run's dataset: "
+        f"{format_truncated_list(names, MAX_NAMED_PEERS)}. Ask them to join without --data, or "
+        "remove them with 'decentra revoke'."
+    )
+
+
 def describe_mixed_bits(peers: Sequence[PeerReport]) -> str:
     """Returns a warning if only some peers quantize their frozen weights to 4 bits, or ""."""
     bits = {peer["name"]: peer["num_frozen_bits"] for peer in peers if peer["num_frozen_bits"]}
@@ -122,9 +139,8 @@ def other_warnings(status: RunReport) -> list[str]:
 
 
 def _list_names(status: RunReport, flag: Literal["is_non_finite", "is_disk_full"]) -> str:
-    return format_truncated_list(
-        [peer["name"] for peer in status["peers"] if peer[flag]], MAX_NAMED_PEERS
-    )
+    names = [peer["name"] for peer in current_members(status["peers"]) if peer[flag]]
+    return format_truncated_list(names, MAX_NAMED_PEERS)
 
 
 def _non_finite_warning(status: RunReport) -> str:
@@ -148,7 +164,7 @@ def _stall_warning(status: RunReport) -> str:
 
 
 def _lost_rounds_warning(status: RunReport) -> str:
-    peers = [peer for peer in status["peers"] if peer["rescued_round"]]
+    peers = [peer for peer in current_members(status["peers"]) if peer["rescued_round"]]
     if not peers:
         return ""
     peers.sort(key=itemgetter("is_trusted", "rescued_round"), reverse=True)
@@ -203,4 +219,5 @@ WARNING_KINDS: dict[str, Callable[[RunReport], str]] = {
     "few_rounds": itemgetter("few_rounds"),
     "mixed_bits": itemgetter("mixed_bits"),
     "left_out_rows": itemgetter("left_out_warning"),
+    "own_data": itemgetter("own_data_warning"),
 }

@@ -10,7 +10,7 @@ from statistics import median, median_low
 from decentra.config import Manifest
 from decentra.ids import ModuleId, PeerId, get_experts, get_fragment_module, is_trained, short
 from decentra.monitoring.evaluations import count_unit, loss_unit, summarise_evaluations
-from decentra.monitoring.peer_reports import latest_commits, report_peers
+from decentra.monitoring.peer_reports import current_members, latest_commits, report_peers
 from decentra.monitoring.report import (
     SCHEMA_VERSION,
     FragmentReport,
@@ -23,6 +23,7 @@ from decentra.monitoring.run_warnings import (
     WARNING_KINDS,
     describe_clipping,
     describe_mixed_bits,
+    describe_own_data,
     describe_round_length,
     short_run_warning,
     skipped_rows_warning,
@@ -65,9 +66,12 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         warnings.append(f"{coverage['unfinished']} To continue:\n    decentra resume RUN_DIR")
     peers = report_peers(run, coverage["coverage"])
     live = [peer for peer in peers if peer["is_live"]]
+    members = current_members(peers)
+    live_members = [peer for peer in members if peer["is_live"]]
     trainers = [peer for peer in swarm.peers if peer.is_live and peer.role is Role.TRAINER]
+    trainers = [peer for peer in trainers if not state.is_guest(peer.peer)]
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
-    have_trained = [peer["name"] for peer in peers if peer["num_steps"]]
+    have_trained = [peer["name"] for peer in members if peer["num_steps"]]
     evaluation = summarise_evaluations(diagnostics.evaluations, state, have_trained)
     no_gain = no_gain_warning(diagnostics.evaluations, state, state.num_rounds)
     result = report_chosen_result(state)
@@ -75,7 +79,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     has_fixed_shares = manifest.placement.has_fixed_shares
     # Peers that left long ago are not listed, so the log may record more tokens than their sum.
     num_tokens = max(
-        fragment_progress.num_tokens(states), sum(peer["num_tokens"] for peer in peers)
+        fragment_progress.num_tokens(states), sum(peer["num_tokens"] for peer in members)
     )
 
     status = RunReport(
@@ -87,6 +91,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         is_stopping=swarm.is_stopping,
         is_over=swarm.is_over,
         reason=swarm.reason,
+        is_admission_closed=state.is_admission_closed,
         num_live=len(live),
         num_participating=sum(peer["is_participating"] for peer in live),
         num_commits=state.num_commits,
@@ -122,10 +127,11 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         received_bytes=sum(peer["received_bytes"] for peer in peers),
         log_entries=state.number,
         headline="",
-        clipping=with_folder(describe_clipping(peers, state), run_dir),
-        mixed_bits=describe_mixed_bits(peers),
-        left_out_warning=skipped_rows_warning(peers),
-        round_length="" if swarm.is_stopping else describe_round_length(live, manifest),
+        clipping=with_folder(describe_clipping(members, state), run_dir),
+        mixed_bits=describe_mixed_bits(members),
+        left_out_warning=skipped_rows_warning(members),
+        own_data_warning=describe_own_data(members, manifest),
+        round_length="" if swarm.is_stopping else describe_round_length(live_members, manifest),
         few_rounds=with_folder(short_run_warning(state), run_dir),
         stages=_stage_reports(state),
         kept_rounds=sorted(

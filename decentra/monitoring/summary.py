@@ -2,18 +2,53 @@
 
 from collections.abc import Sequence
 
+from decentra.deltas.verdicts import Verdict
 from decentra.ids import PeerId, format_experts
 from decentra.monitoring.report import PeerReport, RunReport
 from decentra.protocol.messages import Route
 from decentra.runtime.units import format_rounds, format_truncated_list, pluralise
 
 MAX_NAMED_PEERS = 16  # maximum number of peers listed in one sentence
+# Why a guest's latest delta did not count.
+VERDICT_REASONS = frozendict(
+    {
+        Verdict.ON_PROBATION: "too few of its deltas have agreed with the members' so far",
+        Verdict.NO_REFERENCE: "it takes two members to check a guest against",
+        Verdict.TOO_SHORT: "its deltas are far shorter than the members'",
+        Verdict.DISAGREES: "its deltas do not agree with the members'; it may use other data or "
+        "settings, or be much slower",
+        Verdict.COPIES: "its deltas resemble those of other guests too closely",
+    }
+)
 
 
 def headline(status: RunReport) -> str:
     """Returns a summary of the run's state and its latest evaluation results."""
     sentences = [_describe_state(status), _describe_pass(status), status["evaluation"]]
     return " ".join(sentence for sentence in sentences if sentence)
+
+
+def describe_standing(peer: PeerReport) -> str:
+    """Returns whether a trainer is a member or a guest, in a run that judges its guests."""
+    if peer["role"] != "trainer":
+        return ""
+    if peer["absence"] == "revoked":
+        return "revoked"
+    return "member" if peer["verdict"] is None else f"guest: {peer['verdict']}"
+
+
+def describe_guests(status: RunReport) -> list[str]:
+    """Returns lines that say how many connected guests count, and why the others do not."""
+    trainers = [peer for peer in status["peers"] if peer["role"] == "trainer"]
+    guests = [peer for peer in trainers if peer["verdict"] and peer["is_live"]]
+    if not guests or status["is_over"]:
+        return []
+    num_counting = sum(peer["verdict"] == Verdict.COUNTS for peer in guests)
+    lines = [f"Connected guests whose work counts: {num_counting} of {len(guests)}."]
+    for verdict, reason in VERDICT_REASONS.items():
+        if names := [peer["name"] for peer in guests if peer["verdict"] == verdict]:
+            lines.append(f"{verdict} ({reason}): {format_truncated_list(names, MAX_NAMED_PEERS)}")
+    return lines
 
 
 def describe_stages(status: RunReport) -> list[str]:

@@ -18,7 +18,12 @@ from decentra.monitoring.metrics import format_metric, metric_names
 from decentra.monitoring.progress_bar import format_bar
 from decentra.monitoring.report import ModuleReport, PeerReport, RunReport
 from decentra.monitoring.run_warnings import other_warnings
-from decentra.monitoring.summary import describe_shares, describe_stages
+from decentra.monitoring.summary import (
+    describe_guests,
+    describe_shares,
+    describe_stages,
+    describe_standing,
+)
 from decentra.runs.coverage import describe_coverage
 from decentra.runs.result import describe_result
 from decentra.runtime.units import format_bytes, format_count
@@ -26,6 +31,7 @@ from decentra.runtime.units import format_bytes, format_count
 # The peer columns are split over several tables, so that each table fits in 80 characters.
 WORK_COLUMNS = ("state", "experts", "rows", "steps", "steps/round")
 LINK_COLUMNS = ("route", "sent", "received", "rows left out")
+GUEST_COLUMNS = ("standing", "accepted tokens")
 TIME_COLUMNS = {
     "step time": "steps",
     "data wait": "rows",
@@ -33,7 +39,7 @@ TIME_COLUMNS = {
     "eval time": "evaluation",
     "peer wait": "peers",
 }
-TEXT_COLUMNS = {"state", "experts", "route"}
+TEXT_COLUMNS = {"state", "experts", "route", "standing"}
 METRICS_CHARS = 68  # the width available after the peer's name
 VALUE_CHARS = 7
 COLUMN_GAP = 2
@@ -44,6 +50,9 @@ def render_status(status: RunReport, *, with_modules: bool = False) -> Renderabl
     sections: list[RenderableType] = [_header(status)]
     if status["result"] is not None:
         sections += [Text(), Text(describe_result(status["result"]))]
+    if any(peer["verdict"] for peer in status["peers"]):
+        sections += [Text(), _peers_table(status, GUEST_COLUMNS)]
+        sections += map(Text, describe_guests(status))
     for columns in ((*WORK_COLUMNS, _speed_title(status)), LINK_COLUMNS):
         sections += [Text(), _peers_table(status, columns)]
     if any(peer["time_spent"] for peer in status["peers"]):
@@ -69,6 +78,8 @@ def _header(status: RunReport) -> Text:
     trained = f"{format_count(status['num_tokens'])} {status['count_unit']}"
     text.append(f"\nrun {status['run'][:12]}: {trained}", "dim")
     text.append(f"\nmode {MODE_DESCRIPTIONS[status['mode']]}", "dim")
+    if status["is_admission_closed"] and not status["is_over"]:
+        text.append("\nAdmission is closed to new peers with a shared or open invite.")
     peers = status["peers"]
     coverage = {peer["name"]: peer["coverage"] for peer in peers if peer["coverage"] is not None}
     if coverage and status["num_rounds"] and status["result"] is None:
@@ -121,6 +132,8 @@ def _peer_cells(peer: PeerReport, status: RunReport) -> dict[str, RenderableType
     return {
         "peer": Text(peer["name"] or short(peer["peer"]), "bold" if is_live else "dim"),
         "state": "" if status["is_over"] else state,
+        "standing": describe_standing(peer),
+        "accepted tokens": format_count(peer["num_merged_tokens"]) if is_trainer else "",
         "route": peer["route"] or "",
         "experts": format_experts(peer["experts"]) if _has_experts(status) else "",
         "steps": format_count(peer["num_steps"]) if is_trainer else "",

@@ -22,6 +22,7 @@ from decentra.ids import PeerId, Principal
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.disk_monitor import DiskMonitor
+from decentra.peer.guest_notices import GuestNotices
 from decentra.peer.network.audit import Auditor
 from decentra.peer.network.heartbeat import HeartbeatSender
 from decentra.peer.network.links import Links, Traffic
@@ -51,7 +52,7 @@ from decentra.protocol import log, results, timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import Continuation, SignedLog
 from decentra.protocol.log_encoding import SignedEntries, parse_link, without_signature
-from decentra.protocol.messages import ClockView, Goodbye, Hello, Rejected, SwarmView
+from decentra.protocol.messages import ClockView, Goodbye, Hello, Rejected, Role, SwarmView
 from decentra.protocol.shards import ShardGrant
 from decentra.runs.coverage import OWN_DELTAS_CLIPPED, clipping_notices
 from decentra.runtime.transport.rate_limiter import LoopTime
@@ -122,6 +123,7 @@ class Agent:
         self._ended_subjects: set[str] = set()
         self._disk_monitor = DiskMonitor(deps)
         self._share_notices = ShareNotices(manifest, hello)
+        self._guest_notices = GuestNotices(hello.peer)
 
         self.view = RunView(hello.peer, SignedLog(manifest, trust), is_host)
         auditor = Auditor(self.view, deps.audit_log, deps.events)
@@ -423,6 +425,7 @@ class Agent:
                 self._report_clipped_deltas(entry)
         if any(isinstance(entry, log.Placed) for entry in entries):
             self._report_shares()
+        self._report_standing()
         if any(
             isinstance(entry, log.Participant | log.Allowed | log.Snapshot) for entry in entries
         ):
@@ -457,6 +460,15 @@ class Agent:
         for notice in self._share_notices.update(self.view.state.shares()):
             self.deps.events.emit("share", reason=notice)
 
+    def _report_standing(self) -> None:
+        view = self.view
+        if not (view.state.judges_guests and view.is_current and self.hello.role is Role.TRAINER):
+            return
+        trainers = [peer for peer in view.peers.values() if peer.role is Role.TRAINER]
+        has_member = any(peer.is_live and not view.state.is_guest(peer.peer) for peer in trainers)
+        if notice := self._guest_notices.update(view.state, has_member=has_member):
+            self.deps.events.emit("guest", reason=notice)
+
     def _on_swarm_view(self, message: SwarmView) -> None:
         is_new_stream = not message.is_incremental
         if is_new_stream:
@@ -468,6 +480,7 @@ class Agent:
         if has_stopped_training and message.resumed != self.view.swarm.resumed:
             self.leave("the run has ended and was resumed; join again to continue training")
         self._report_wait(message.clock)
+        self._report_standing()
         for peer in message.gone:
             self.delta_queues.forget_peer(peer)
 

@@ -42,7 +42,8 @@ def collect_metrics(agent: Agent) -> dict[str, float]:
         "sent_bytes": agent.links.traffic.sent_bytes,
         "received_bytes": agent.links.traffic.received_bytes,
     }
-    losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
+    members = [peer for peer in trainers if not view.state.is_guest(peer.peer)]
+    losses = [peer.counters.loss for peer in members if peer.counters.loss is not None]
     if losses:
         metrics["loss"] = median(losses)
     return metrics

@@ -123,6 +123,11 @@ class RunView:
                 trainers.append(peer.peer)
         return trainers
 
+    def is_only_trainer(self, fragment: FragmentId) -> bool:
+        """Returns whether this peer alone trains a fragment, apart from guests."""
+        members = [peer for peer in self.trainers(fragment) if not self.state.is_guest(peer)]
+        return members == [self.local_peer]
+
     def get_reducer(self, fragment: FragmentId) -> PeerId:
         """Returns the reducer of a fragment, which is the peer that merges its deltas."""
         return self._reducers.get(fragment, self.host)
@@ -139,10 +144,16 @@ class RunView:
         return self.backoff.avoided(loop_time())
 
     def reachable_peers(self) -> list[PeerId]:
-        """Returns the online peers with an open port, which serve files to offload the host."""
+        """Returns the online peers with an open port, which serve files to offload the host.
+
+        Only guests download from guests, which could otherwise delay the members and so the rounds.
+        """
         if not self.is_current or self.is_host:
             return []
+        is_guest = self.state.is_guest
         live_peers = [peer for peer in self.peers.values() if peer.is_live]
+        if not is_guest(self.local_peer):
+            live_peers = [peer for peer in live_peers if not is_guest(peer.peer)]
         return [peer.peer for peer in live_peers if peer.has_open_port and peer.peer != self.host]
 
     def other_sources(self) -> list[PeerId]:

@@ -49,6 +49,7 @@ from decentra.protocol.messages import (
     NO_DIGEST,
     NO_PEER,
     DataSize,
+    GuestVerdict,
     ResumePoint,
     Role,
     Term,
@@ -100,6 +101,15 @@ class InviteClosed:
     TAG: ClassVar[str] = "invite-closed"
 
     invite: Label
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionChanged:
+    """Closes the run to new peers with a shared or open invite, or opens it to them again."""
+
+    TAG: ClassVar[str] = "admission-changed"
+
+    is_closed: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,6 +176,7 @@ class CommittedDelta:
             trainer did not complete its local steps.
         num_credited_tokens: The number of tokens that this commit adds to `Member.num_tokens`. If a
             delta's fragments are spread over several commits, only one commit counts its tokens.
+        verdict: Whether a guest's delta counts, in the commit that counts its tokens.
     """
 
     peer: PeerId
@@ -175,6 +186,7 @@ class CommittedDelta:
     is_clipped: bool = False
     kept: Fraction = 1.0
     num_credited_tokens: Count = 0
+    verdict: GuestVerdict = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,6 +286,25 @@ class Allowed:
     """
 
     TAG: ClassVar[str] = "allowed"
+
+    name: Label
+
+
+@dataclass(frozen=True, slots=True)
+class MembersInvited:
+    """Records that the organiser has invited trainers by name, in a run that judges its guests.
+
+    From then on, no guest's delta is merged unchecked, even if none of them has joined yet.
+    """
+
+    TAG: ClassVar[str] = "members-invited"
+
+
+@dataclass(frozen=True, slots=True)
+class Promoted:
+    """Records that the named guest is treated like a peer with a personal invite."""
+
+    TAG: ClassVar[str] = "promoted"
 
     name: Label
 
@@ -472,7 +503,10 @@ class Member:
         earlier_rights: The permissions from the invites that the peer used earlier.
         prompt_format: The prompt format of the peer's training data, as reported by the peer.
         num_tokens: The total number of tokens in the peer's merged deltas, including rounds that
-            were later rolled back.
+            were later rolled back. For a guest, only the accepted tokens.
+        is_promoted: Whether a `Promoted` entry names the peer.
+        verdict: Whether the peer's latest delta as a guest counted.
+        num_judged: The number of the peer's deltas with a verdict.
     """
 
     peer: PeerId
@@ -484,6 +518,14 @@ class Member:
     earlier_rights: Many[Rights] = ()
     prompt_format: PromptFormat | None = None
     num_tokens: Total = 0
+    is_promoted: Annotated[bool, Field(exclude_if=lambda value: not value)] = False
+    verdict: GuestVerdict = None
+    num_judged: Annotated[Count, Field(exclude_if=lambda value: value == 0)] = 0
+
+    @property
+    def is_personal(self) -> bool:
+        """Whether the peer has used a single-use invite, or has been promoted."""
+        return self.is_promoted or any(rights.is_personal for rights in self.all_rights)
 
     @property
     def all_rights(self) -> tuple[Rights, ...]:
@@ -554,6 +596,9 @@ class Snapshot:
             lost, but skip the backup for commits up to this one.
         replaced_scores: The scores from before a participant's validation data changed, with one
             series per change, oldest first.
+        judges_guests: Whether the run has members against which its guests are judged.
+        num_guest_shards: The number of dataset shards assigned to guests so far.
+        is_admission_closed: Whether the latest `AdmissionChanged` entry has closed the run.
     """
 
     TAG: ClassVar[str] = "snapshot"
@@ -588,6 +633,9 @@ class Snapshot:
     last_commits: Many[CommitId] = ()
     abandoned_commit: CommitId = field(default_factory=CommitId)
     replaced_scores: Annotated[Many[Many[Score]], Field(exclude_if=lambda value: value == ())] = ()
+    judges_guests: Annotated[bool, Field(exclude_if=lambda value: not value)] = False
+    num_guest_shards: Annotated[Count, Field(exclude_if=lambda value: value == 0)] = 0
+    is_admission_closed: Annotated[bool, Field(exclude_if=lambda value: not value)] = False
 
 
 Entry = (
@@ -595,6 +643,7 @@ Entry = (
     | Advertised
     | Admitted
     | InviteClosed
+    | AdmissionChanged
     | Placed
     | Declared
     | Dealt
@@ -603,6 +652,8 @@ Entry = (
     | Started
     | Participant
     | Allowed
+    | MembersInvited
+    | Promoted
     | Score
     | Rollback
     | Stopping

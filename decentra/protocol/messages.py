@@ -24,6 +24,7 @@ from typing import Annotated, ClassVar
 from pydantic import Field
 
 from decentra.deltas.fragments.magnitude import Magnitude
+from decentra.deltas.verdicts import Verdict
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol.bounds import (
     MAX_COUNT,
@@ -50,6 +51,8 @@ NO_PEER = PeerId("")
 NO_DIGEST = Digest("")
 NO_ENTRY_HASH = Digest("0" * 64)  # the "previous hash" of the first entry
 NO_CHANGE = Magnitude()
+
+GuestVerdict = Annotated[Verdict | None, Field(exclude_if=lambda value: value is None)]
 
 
 class Role(StrEnum):
@@ -234,6 +237,7 @@ class IncludedDelta:
         kept: In a synchronous run, the fraction of the trainer's work for the round that was
             merged. Below 1 if the delta was clipped or the trainer did not complete its local
             steps.
+        verdict: Whether a guest's delta counts. `num_tokens` has only the tokens that do.
     """
 
     peer: PeerId
@@ -241,6 +245,7 @@ class IncludedDelta:
     num_tokens: Count
     is_clipped: bool = False
     kept: Fraction = 1.0
+    verdict: GuestVerdict = None
 
 
 @dataclass(frozen=True, slots=True)

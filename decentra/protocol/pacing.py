@@ -7,7 +7,8 @@ less often, so that all deltas cover a similar number of tokens. See also
 `Manifest.discounts_stale_deltas`.
 
 Speeds are self-reported. The pace is the median speed of the three fastest trainers, so one false
-report cannot raise it above the speed of an honest trainer. Two colluding trainers can raise it.
+report cannot raise it above the speed of an honest trainer. Two colluding trainers can raise it,
+unless they are guests in a run that judges its guests.
 
 The host sends the resulting schedule to all peers as a `Plan`. This module performs no I/O.
 """
@@ -33,7 +34,9 @@ MAX_WITHHELD_STEPS = MEASURED_ROUND_STEPS[-1]
 
 
 def find_slow_trainers(
-    reports: Mapping[PeerId, Counters], shares: Mapping[PeerId, Collection[int]]
+    reports: Mapping[PeerId, Counters],
+    shares: Mapping[PeerId, Collection[int]],
+    guests: Collection[PeerId] = (),
 ) -> SlowTrainers:
     """Returns the slow trainers, and the number of tokens that each of their deltas should cover.
 
@@ -46,10 +49,27 @@ def find_slow_trainers(
     Args:
         reports: The newest counters of each active trainer.
         shares: The experts that each of them trains.
+        guests: The trainers whose reports only decide whether they are slow themselves.
     """
-    ranked = sorted(reports, key=lambda peer: (-reports[peer].tokens_per_s, peer))
-    if len(ranked) <= NUM_FASTEST_TRAINERS:
+    ranked = sorted(reports.keys() - guests, key=lambda peer: (-reports[peer].tokens_per_s, peer))
+    if not ranked:
         return SlowTrainers()
+    fastest = [reports[peer] for peer in ranked[:NUM_FASTEST_TRAINERS]]
+    min_speed = _min_speed(fastest)
+    slow = {peer for peer in reports if peer in guests and _is_slow(reports[peer], min_speed)}
+    if len(ranked) > NUM_FASTEST_TRAINERS:
+        slow |= _find_slow_in_all_shares(ranked, reports, shares)
+    if not slow:
+        return SlowTrainers()
+    delta_tokens = round(DELTA_FRACTION * median_low(map(_tokens_per_delta, fastest)))
+    return SlowTrainers(tuple(sorted(slow)), clamp_count(delta_tokens))
+
+
+def _find_slow_in_all_shares(
+    ranked: Sequence[PeerId],
+    reports: Mapping[PeerId, Counters],
+    shares: Mapping[PeerId, Collection[int]],
+) -> set[PeerId]:
     trainers_by_expert = defaultdict[int, list[PeerId]](list)
     for peer in ranked:
         for expert in shares[peer]:
@@ -59,11 +79,7 @@ def find_slow_trainers(
     for trainers in {tuple(ranked), *map(tuple, trainers_by_expert.values())}:
         if len(trainers) >= NUM_FASTEST_TRAINERS:
             slow -= _select_fast_trainers(trainers, reports)
-    if not slow:
-        return SlowTrainers()
-    fastest = [reports[peer] for peer in ranked[:NUM_FASTEST_TRAINERS]]
-    delta_tokens = round(DELTA_FRACTION * median_low(map(_tokens_per_delta, fastest)))
-    return SlowTrainers(tuple(sorted(slow)), clamp_count(delta_tokens))
+    return slow
 
 
 def _select_fast_trainers(
@@ -75,8 +91,16 @@ def _select_fast_trainers(
     outvote an outlier. It also includes trainers that have not reported a speed yet.
     """
     fastest = ranked[:NUM_FASTEST_TRAINERS]
-    min_speed = SLOW_FRACTION * median_low(reports[peer].tokens_per_s for peer in fastest)
-    return {*fastest, *(peer for peer in ranked if not 0 < reports[peer].tokens_per_s < min_speed)}
+    min_speed = _min_speed([reports[peer] for peer in fastest])
+    return {*fastest, *(peer for peer in ranked if not _is_slow(reports[peer], min_speed))}
+
+
+def _min_speed(fastest: Sequence[Counters]) -> float:
+    return SLOW_FRACTION * median_low(report.tokens_per_s for report in fastest)
+
+
+def _is_slow(report: Counters, min_speed: float) -> bool:
+    return 0 < report.tokens_per_s < min_speed
 
 
 def _tokens_per_delta(report: Counters) -> float:
@@ -110,7 +134,12 @@ def is_delta_due(
     return not plan.current_trainers or trainer in plan.current_trainers
 
 
-def active_fraction(plan: Plan, senders: Collection[PeerId], trainers: Collection[PeerId]) -> float:
+def active_fraction(
+    plan: Plan,
+    senders: Collection[PeerId],
+    trainers: Collection[PeerId],
+    guests: Collection[PeerId] = (),
+) -> float:
     """Returns the scale factor for the outer step under partial participation, or 1.
 
     If only a sample of the trainers sends in each round, each delta accumulates several rounds of
@@ -120,8 +149,10 @@ def active_fraction(plan: Plan, senders: Collection[PeerId], trainers: Collectio
         plan: The host's current schedule.
         senders: The trainers whose deltas are in the step.
         trainers: All trainers of the parameters that the step updates.
+        guests: The run's guests. If there are any, all members send in every round, and the guests'
+            deltas are bounded by theirs.
     """
-    if not plan.current_trainers:
+    if not plan.current_trainers or guests:
         return 1.0
     num_senders = len(set(senders).difference(plan.slow.trainers))
     num_trainers = len(set(trainers).difference(plan.slow.trainers))

@@ -6,10 +6,12 @@ Rendezvous hashing breaks ties, so the result does not depend on the order of th
 """
 
 import hashlib
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 
+from decentra.config import Manifest
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
 
@@ -160,6 +162,16 @@ def adopt(
             current[adopter] = tuple(sorted({*current[adopter], *group}))
             changes[adopter] = current[adopter]
     return changes
+
+
+def num_needed_members(manifest: Manifest) -> int | None:
+    """Returns the members that a run needs to judge its guests, or None if it does not judge them.
+
+    The judge needs two members, and every expert needs one.
+    """
+    if not manifest.outer.judges_guests:
+        return None
+    return max(2, math.ceil(manifest.model.num_experts / manifest.experts_per_peer))
 
 
 def can_hold(num_experts: int, max_held_experts: int | None) -> bool:

@@ -17,6 +17,7 @@ from typing import Annotated, ClassVar
 from pydantic import Field
 
 from decentra.config import DatasetSpec
+from decentra.config.dataset import FIRST_GUEST_SHARD
 from decentra.ids import PeerId
 from decentra.protocol.bounds import Count, Label
 
@@ -65,6 +66,10 @@ class DealtShard:
     reader: PeerId
     num_read: Count = 0
 
+    @property
+    def is_for_guests(self) -> bool:
+        return self.number >= FIRST_GUEST_SHARD
+
 
 def unread_rows(dataset: DatasetSpec, shard: ShardPosition | DealtShard) -> range:
     """Returns the rows of a shard that are still to be read."""
@@ -78,15 +83,26 @@ class ShardTable:
     Attributes:
         num_dealt: The number of shards assigned so far. Shards are assigned in numerical order.
         unfinished: The assigned shards that still have unread rows, by shard number.
+        num_dealt_to_guests: The same for guests. They have their own sequence, which begins at the
+            other end of the epoch, so that their reports cannot use up the members' shards.
     """
 
     num_dealt: int = 0
     unfinished: dict[int, DealtShard] = field(default_factory=dict)
+    num_dealt_to_guests: int = 0
+
+    def next_number(self, *, is_guest: bool) -> int:
+        """Returns the first shard that has not been assigned yet."""
+        return FIRST_GUEST_SHARD + self.num_dealt_to_guests if is_guest else self.num_dealt
 
     def apply(self, dataset: DatasetSpec, shards: Iterable[DealtShard]) -> None:
         """Records the new state of some shards."""
         for shard in shards:
-            self.num_dealt = max(self.num_dealt, shard.number + 1)
+            count = shard.number % FIRST_GUEST_SHARD + 1
+            if shard.is_for_guests:
+                self.num_dealt_to_guests = max(self.num_dealt_to_guests, count)
+            else:
+                self.num_dealt = max(self.num_dealt, count)
             if unread_rows(dataset, shard):
                 self.unfinished[shard.number] = shard
             else:

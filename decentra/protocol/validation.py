@@ -41,7 +41,13 @@ def is_update_valid(
         )
         if not matches_participants or report.reducer != state.host:
             return False
-    return all(is_delta_valid(state, peers, report.fragment, d.peer, d.delta_id) for d in senders)
+    # A guest must not void the update by restarting after the reducer has accepted its delta.
+    return all(
+        is_delta_valid(
+            state, peers, report.fragment, d.peer, d.delta_id, in_any_process=bool(d.verdict)
+        )
+        for d in senders
+    )
 
 
 def starts_from_newest_weights(state: RunState, report: UpdateReport) -> bool:
@@ -78,6 +84,8 @@ def is_delta_valid(
     fragment: FragmentId,
     sender: PeerId,
     delta_id: DeltaId,
+    *,
+    in_any_process: bool = False,
 ) -> bool:
     """Returns whether a delta may be merged.
 
@@ -87,6 +95,7 @@ def is_delta_valid(
         fragment: The fragment that the delta changes.
         sender: The trainer that sent the delta.
         delta_id: The id of the delta.
+        in_any_process: Whether the sender may have restarted since.
     """
     newest = state.newest_delta(sender, fragment)
     if not may_train(state, sender, fragment) or not is_open(state, fragment, delta_id, newest):
@@ -94,7 +103,7 @@ def is_delta_valid(
     if state.manifest.is_sync:
         return is_for_next_round(state, delta_id)
     return (
-        is_from_newest_process(peers.get(sender), delta_id)
+        (in_any_process or is_from_newest_process(peers.get(sender), delta_id))
         and is_for_this_term(state, delta_id)
         and has_deltas_left(newest)
     )

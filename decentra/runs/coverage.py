@@ -62,7 +62,10 @@ def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageR
         if not is_in_later_budget:
             coverage[name] = round(participation.coverage(state, name, num_rounds), 4)
 
-    incomplete = [name for name in coverage if coverage[name] < MIN_COVERAGE]
+    revoked = state.revoked_names()  # their training is missing on purpose
+    incomplete = [
+        name for name in coverage if coverage[name] < MIN_COVERAGE and name not in revoked
+    ]
     incomplete.sort(key=lambda name: participation.is_ineligible(state, state.participants[name]))
     warnings = [
         _describe_missing_work(state, name, num_rounds) for name in incomplete[:MAX_WARNED_PEERS]

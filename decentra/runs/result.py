@@ -93,7 +93,9 @@ def report_result(
         peers.append(peer)
     warnings = []
     if number and state.is_over:
-        warnings.append(_describe_no_gain(peers, state.manifest.kind))
+        revoked = state.revoked_names()
+        remaining = [peer for peer in peers if peer["name"] not in revoked]
+        warnings.append(_describe_no_gain(remaining, state.manifest.kind))
         warnings.append(forgetting_warning(state, number) if coverage is None else "")
     return ResultReport(
         round=number,

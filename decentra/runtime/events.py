@@ -97,6 +97,9 @@ EVENTS = {
         trainer="the run's host is starting; rounds continue once it has loaded its weights",
         is_routine=True,
     ),
+    "guest": EventKind(trainer=REASON, is_always_shown=True),
+    "published": EventKind(host=REASON),
+    "publishing-failed": EventKind(host=REASON),
     "share": EventKind(trainer=REASON, is_always_shown=True),
     "state-dir": EventKind(trainer=REASON),
     "still-serving": EventKind(

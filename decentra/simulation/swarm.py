@@ -28,9 +28,11 @@ from decentra.config.stages import StageSpec
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.deltas.outer.clipping import Clipper, WeightedDelta
+from decentra.deltas.outer.guests import GuestJudge
 from decentra.deltas.outer.optimizers import OuterOptimizer, make_outer_optimizer
 from decentra.deltas.outer.outliers import is_established
 from decentra.deltas.outer.round import Round, RoundResult, SliceRound, reduce_round
+from decentra.deltas.verdicts import Verdict
 from decentra.errors import ConfigError
 from decentra.ids import FragmentId, PeerId, get_experts, is_trained
 from decentra.ipc.trainer_proxy import TrainerProgress
@@ -296,14 +298,20 @@ class SimulatedSwarm:
         self._sampler = ClientSampler()
         self._allowed = {PeerId(name) for name, learner in learners.items() if learner.is_allowed}
         self._personal = {PeerId(name) for name in learners if learners[name].has_personal_invite}
-        if manifest.admission.mode == "open":
+        if manifest.admission.mode == "open" and not manifest.outer.judges_guests:
             self._personal = set()  # its peers share one invite
+        self._judge = None
+        self._guests: dict[PeerId, bool] = {}  # whether each guest's latest delta counted
+        if manifest.outer.judges_guests and self._personal:
+            members = self._personal | self._allowed
+            self._judge = GuestJudge(manifest.outer.max_weight)
+            self._guests = {PeerId(name): False for name in learners if name not in members}
         self._optimizer = optimizer or make_outer_optimizer(manifest)
         fragments = model.layout.fragments
         self._peers: dict[PeerId, _Peer] = {}
         sizes = {name: learner.num_experts for name, learner in learners.items()}
         # Sort by name, which is the order in which a real host sums the deltas.
-        for name, experts in sorted(assign_experts(manifest, sizes).items()):
+        for name, experts in sorted(assign_experts(manifest, sizes, self._guests).items()):
             trained_fragments = [
                 fragment for fragment in fragments if is_trained(fragment.module, experts)
             ]
@@ -377,9 +385,10 @@ class SimulatedSwarm:
         update_bytes = 0
         senders = self._choose_senders()
         for fragment in self._model.layout.fragments:
-            deltas = self._collect_deltas(fragment, senders)
+            deltas = self._collect_deltas(fragment, set(senders) - self._guests.keys())
             if not deltas:
                 continue
+            deltas |= self._collect_deltas(fragment, set(senders) & self._guests.keys())
             result = self._reduce(fragment, deltas)
             self._apply(fragment, result)
             update_bytes += len(result.update.packet) * len(self._peers)
@@ -432,9 +441,9 @@ class SimulatedSwarm:
             return list(self._peers)
         reports = {name: peer.report(self.num_rounds) for name, peer in self._peers.items()}
         shares = {name: peer.experts for name, peer in self._peers.items()}
-        slow = pacing.find_slow_trainers(reports, shares)
+        slow = pacing.find_slow_trainers(reports, shares, self._guests)
         others = [name for name in reports if name not in slow.trainers]
-        sample = self._sampler.sample(others, sample_size(self._manifest))
+        sample = self._sampler.choose(others, self._guests, sample_size(self._manifest))
         self._plan = Plan(current_trainers=sample, slow=slow)
 
         senders = []
@@ -470,7 +479,7 @@ class SimulatedSwarm:
                 peer.get_progress(fragment),
                 DeltaId(name, self.num_rounds),
                 is_last=self.is_over,
-                is_only_trainer=len(trainers) == 1,
+                is_only_trainer=set(trainers) - self._guests.keys() == {name},
             )
             decay_N = tracker.decay(live_N, weights_N)
             if decay_N is not None:
@@ -498,16 +507,21 @@ class SimulatedSwarm:
             num_trainers=len(self._peers),
             slow=self._plan.slow.trainers,
             active_fraction=pacing.active_fraction(
-                self._plan, deltas, self._get_trainers(fragment)
+                self._plan, deltas, self._get_trainers(fragment), self._guests
             ),
             residual=history.residual,
             state_SN=history.state_SN,
+            judge=self._judge,
+            guests=self._guests,
         )
         result = reduce_round(current, deltas)
+        if fragment is self._model.layout.fragments[0]:
+            for name in deltas.keys() & self._guests.keys():
+                self._guests[name] = result.deltas[name].verdict is Verdict.COUNTS
         other_limits = limits.other_expert_limits(
             history.logged,
             [other.logged for other in self._histories.values()],
-            [self._peers[name].experts for name in deltas],
+            [self._peers[name].experts for name in deltas if name not in self._guests],
             trained_experts={expert for peer in self._peers.values() for expert in peer.experts},
         )
         limit = limits.next_limit(manifest, history.logged, result.update.magnitude, other_limits)
@@ -552,8 +566,13 @@ class SimulatedSwarm:
                 peer.pending_updates[fragment.id] = update_N
 
 
-def assign_experts(manifest: Manifest, sizes: Mapping[str, int | None]) -> placement.Placement:
-    """Returns the experts of peers that join in this order, and ask for so many or the default."""
+def assign_experts(
+    manifest: Manifest, sizes: Mapping[str, int | None], guests: Collection[PeerId] = ()
+) -> placement.Placement:
+    """Returns the experts of peers that join in this order, and ask for so many or the default.
+
+    The members cover all experts, so the guests are placed last.
+    """
     groups = manifest.expert_groups()
     shares: dict[PeerId, tuple[int, ...]] = {}
     if manifest.placement.has_fixed_shares:
@@ -561,9 +580,16 @@ def assign_experts(manifest: Manifest, sizes: Mapping[str, int | None]) -> place
             size = manifest.default_share_size(index)
             shares[peer] = placement.grow_share((), size, groups, shares.values())
         return shares
-    for peer in map(PeerId, sizes):
+
+    def place(peer: PeerId) -> None:
         size = sizes[peer] or manifest.experts_per_peer
         shares[peer] = placement.place(peer, size, groups, shares)
+
+    for peer in [PeerId(name) for name in sizes if name not in guests]:
+        place(peer)
     assigned_experts = set[int]().union(*shares.values())
     orphans = [group for group in groups if group[0] not in assigned_experts]
-    return {**shares, **placement.adopt(orphans, shares)}
+    shares.update(placement.adopt(orphans, shares))
+    for peer in guests:
+        place(peer)
+    return shares

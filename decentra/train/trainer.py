@@ -197,6 +197,8 @@ class SwarmTrainer(SFTTrainer):
         return Replay(self.model, encoder, self.manifest.seed, folder)
 
     def _add_swarm_callbacks(self, run: Run, options: Mapping[str, Any]) -> None:
+        if not self.stream:
+            self.manifest.check_own_data()
         if self.manifest.is_sync:
             self._local_steps = self.args.max_steps
             self.args.max_steps = ENDLESS_STEPS

@@ -14,6 +14,7 @@ from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.status import build_status
 from decentra.monitoring.terminal import render_status
 from decentra.protocol.messages import Counters, Role
+from decentra.runs.exporting.credit import total_credit
 from decentra.runs.reading.sources import fetch_history
 from tests.support.hosting import Hosted
 
@@ -25,7 +26,7 @@ def check_strict_json(text: str) -> None:
 
 def check_status(status: dict[str, Any]) -> None:
     check_strict_json(json.dumps(status))
-    check_strict_json(json.dumps(page_data.public_status(status)))
+    check_strict_json(json.dumps(page_data.organiser_details(status)))
 
     terminal = io.StringIO()
     Console(file=terminal, markup=False).print(render_status(status, with_modules=True))
@@ -44,6 +45,8 @@ async def check_readers(host: Hosted) -> None:
     observer = await host.admit(invite, "pull", Role.OBSERVER)
     status = build_status(await observer.client.status(host.state.manifest))
     check_status(status)
+    summary = page_data.public_summary(host.state, status, total_credit(host.state), "")
+    check_strict_json(json.dumps(summary))
 
     history = await fetch_history(invite)
     describe_history(history, summarise_history(history, host.run.root / "losses.csv"))

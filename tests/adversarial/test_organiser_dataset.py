@@ -98,12 +98,20 @@ def test_init_takes_no_local_path(server: FileServer) -> None:
             list_dataset([name], None, None, needs_text=True)
 
 
+def test_own_data_replaces_the_dataset_only_where_the_run_allows_it() -> None:
+    own = PeerConfig(data=("mine.txt",))
+    manifest = parse_config(Manifest, {"name": "x", "dataset": FIELDS}, "manifest")
+    with pytest.raises(ConfigError, match="join without --data"):
+        confirm_dataset(manifest, own)
+    for change in ({"allow_own_data": True}, {"format": 14}):
+        assert confirm_dataset(manifest.model_copy(update=change), own).dataset is None
+
+
 def test_a_url_is_read_only_with_consent(monkeypatch: pytest.MonkeyPatch) -> None:
     manifest = parse_config(Manifest, {"name": "x", "dataset": FIELDS}, "manifest")
     assert manifest.dataset is not None
     with pytest.raises(ConfigError, match=r"--dataset https://example\.org/"):
         confirm_dataset(manifest, PeerConfig())
-    assert confirm_dataset(manifest, PeerConfig(data=("mine.txt",))).dataset is None
     # Consent to one server is none to another.
     assert locate(manifest.dataset, "https://other.example") == "https://other.example/"
 

@@ -6,7 +6,6 @@ import sys
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 import grpc
@@ -34,6 +33,7 @@ from decentra.protocol.addresses import relayed_address
 from decentra.protocol.messages import Counters, Heartbeat
 from decentra.runtime.transport import listener
 from decentra.runtime.transport.quota import Quota, quota_key_for_address
+from tests.support.guest_runs import GuestRun
 from tests.support.local_nodes import (
     INVITE,
     EventWaiter,
@@ -200,11 +200,10 @@ def test_a_stranger_does_not_learn_the_key_that_encrypts_dht_records() -> None:
 
 @needs_second_address
 def test_the_page_loads_during_a_flood() -> None:
-    async def empty_status() -> dict[str, Any]:
-        return {}
+    source = GuestRun().page_source()
 
     async def scenario() -> None:
-        async with serve_page(empty_status, dict, "secret", "127.0.0.1", "127.0.0.1") as url:
+        async with serve_page(source, "secret", "organiser", "127.0.0.1", "127.0.0.1") as url:
             port = urlsplit(url).port or 0
             async with flood("page", port, NUM_CONNECTIONS) as counts:
                 await until(lambda: counts.num_opened > 2 * NUM_CONNECTIONS)

@@ -30,6 +30,7 @@ from typing import Any
 
 import torch
 
+from decentra.config import Settings, merge_settings
 from decentra.data.domains import read_embedded_domain
 from decentra.ids import compute_digest
 from decentra.models.evaluate import evaluate
@@ -118,8 +119,7 @@ def make_learner(run: Pretraining, name: str, peer: PeerSetting) -> Learner:
     )
 
 
-def held_out_loss(setting: RunSetting, seed: int) -> float:
-    """Returns the pulled model's mean loss over the four domains, in nats per byte."""
+def make_run(seed: int, num_rounds: int, changes: Settings) -> Pretraining:
     torch.set_num_threads(1)
     torch.manual_seed(seed)
     settings = {
@@ -127,16 +127,22 @@ def held_out_loss(setting: RunSetting, seed: int) -> float:
         "seed": seed,
         "model": {"config": SHAPE, "num_experts": SHAPE["num_experts"]},
         "sft": {"max_length": SEQ_LEN},
-        "outer": {"clipping": setting.is_clipped},
     }
-    run = Pretraining(settings, setting.num_rounds)
-    peers = {f"peer-{index}": peer for index, peer in enumerate(setting.peers)}
-    swarm = run.swarm({name: make_learner(run, name, peer) for name, peer in peers.items()})
-    swarm.run()
-    model = run.model.module
+    return Pretraining(merge_settings(settings, changes), num_rounds)
+
+
+def mean_loss(run: Pretraining) -> float:
+    """Returns the model's mean held-out loss over the four domains, in nats per byte."""
     texts = [read_embedded_domain(domain).held_out for domain in DOMAINS]
-    losses = [evaluate(model, text, SEQ_LEN, max_windows=NUM_WINDOWS) for text in texts]
+    losses = [evaluate(run.model.module, text, SEQ_LEN, max_windows=NUM_WINDOWS) for text in texts]
     return statistics.mean(losses)
+
+
+def held_out_loss(setting: RunSetting, seed: int) -> float:
+    run = make_run(seed, setting.num_rounds, {"outer": {"clipping": setting.is_clipped}})
+    peers = {f"peer-{index}": peer for index, peer in enumerate(setting.peers)}
+    run.swarm({name: make_learner(run, name, peer) for name, peer in peers.items()}).run()
+    return mean_loss(run)
 
 
 def stored_loss(setting: RunSetting, seed: int, keep: Path) -> float:

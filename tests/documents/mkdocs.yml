@@ -39,6 +39,7 @@ nav:
       - organising.md
       - fine-tuning.md
       - pretraining.md
+      - public-run.md
       - versions.md
       - networks.md
       - unattended.md

@@ -44,11 +44,15 @@ def confirm_dataset(
             )
         return config
     if config.data:
+        manifest.check_own_data()
         if config.dataset is not None:
             raise ConfigError(
                 "--data replaces the run's dataset; pass either --data or --dataset, not both"
             )
-        activity.print_line("this peer trains on its --data instead of the run's dataset")
+        activity.print_line(
+            "this peer trains on its --data instead of the run's dataset; the run's status and "
+            "model card say so"
+        )
         return config
 
     dataset = datasets[-1]

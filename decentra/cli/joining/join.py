@@ -59,8 +59,8 @@ DataOpt = Annotated[
     list[Path] | None,
     typer.Option(
         help="training data: a text, CSV, Excel, JSON, JSONL or Parquet file, or a folder; "
-        "repeatable; default: the run's public dataset. The organiser and other peers may be able "
-        "to reconstruct your data: see 'decentra show'"
+        "repeatable. Omit it if the run has a public dataset. The organiser and other peers may be "
+        "able to reconstruct your data: see 'decentra show'"
     ),
 ]
 EvalDataOpt = Annotated[

@@ -33,7 +33,6 @@ from decentra.cli.joining.show_rows import show_rows
 from decentra.cli.output import format_join_command, print_json, print_table
 from decentra.errors import ConfigError, Unreachable
 lazy from decentra.cli.requirements import (
-    base_model_name,
     describe_model,
     describe_requirements,
     plan_estimates,
@@ -47,6 +46,7 @@ lazy from decentra.ids import BUFFER_MODULES
 lazy from decentra.protocol.auth.invite import Invite, is_invite
 lazy from decentra.protocol.removal import describe_withdrawal, withdrawal_report
 lazy from decentra.protocol.run_state import RunState
+lazy from decentra.runs.descriptions import base_model_name
 lazy from decentra.runs.reading.folder_reader import read_run_state
 lazy from decentra.runs.reading.reader import open_reader
 lazy from decentra.runs.run_dir import INVITE_FILE, MANIFEST_FILE, RunDir
@@ -304,5 +304,6 @@ def _describe_organiser(invite: Invite, manifest: Manifest) -> str:
 
 def _describe_data(manifest: Manifest) -> str:
     if manifest.dataset is not None:
-        return manifest.dataset.describe()
+        alternative = "; peers may use their own data instead" if manifest.accepts_own_data else ""
+        return manifest.dataset.describe() + alternative
     return "each peer's own data"

@@ -27,6 +27,7 @@ lazy from decentra.host.endpoint import choose_address
 lazy from decentra.host.interfaces import is_local_address, wildcard_address
 lazy from decentra.host.invites import Invitees, parse_names
 lazy from decentra.host.screen import HostScreen
+lazy from decentra.hub.upload import check_can_upload
 lazy from decentra.monitoring.tracking.supervisor import parse_trackers
 lazy from decentra.runs.run_dir import RunDir
 lazy from decentra.runtime.event_loop import run_main
@@ -40,6 +41,7 @@ SERVICE_PORT = 7411
 OPTION_GROUPS = {
     "Common options": "--invite --uses --address --via",
     "Network": "--no-upnp --listen --service-port --bootstrap-port --page-port --page-listen",
+    "Publishing": "--export-every --push-to-hub --report-to",
 }
 
 
@@ -125,6 +127,22 @@ def host(
             "commas",
         ),
     ] = None,
+    export_every: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="ROUNDS",
+            help="export the model to RUN_DIR/exports after every so many rounds, and at the end",
+        ),
+    ] = None,
+    push_to_hub: Annotated[
+        str | None,
+        typer.Option(
+            metavar="OWNER/NAME",
+            help="upload each export and the final model to this repository on the Hugging Face "
+            "Hub; a new repository is private",
+        ),
+    ] = None,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
@@ -153,7 +171,11 @@ def host(
         page_listen_host=normalise_host(page_listen),
         relay=None if via is None else str(parse_node_address(via)),
         trackers=parse_trackers(report_to),
+        export_rounds=export_every,
+        hub_repository=push_to_hub,
     )
+    if push_to_hub is not None:
+        check_can_upload(push_to_hub)
     if take_over is not None:
         with activity.announce("copying the peer's state"):
             from decentra.host.take_over import take_over as prepare_take_over
@@ -199,6 +221,7 @@ def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
             "waits_for": addresses.waits_for,
             "roster_warnings": list(addresses.participant_warnings),
             "host_up_bytes_per_round": forecast_resources(manifest)["host_up_bytes_per_round"],
+            "public_invite": addresses.public_invite or None,
             "page": addresses.page_url,
             "organiser_page": addresses.organiser_page_url,
         }
@@ -273,6 +296,8 @@ def _print_as_text(
         elif (uses or 1) > 1:
             hint = f"This invite admits {uses} peers, and anyone who has it can join."
         paragraphs.append(f"{hint} To invite another peer: {invite_command}")
+    if addresses.public_invite and addresses.page_url and addresses.end_reason is None:
+        paragraphs.append("The run's page shows an invite, so everyone who can open it can join.")
     if addresses.waits_for:
         paragraphs.append(addresses.waits_for)
     paragraphs += [f"Warning: {warning}" for warning in addresses.participant_warnings]

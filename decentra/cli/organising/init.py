@@ -28,6 +28,7 @@ lazy from decentra.cli.requirements import (
     describe_costs,
     describe_fit,
     describe_host_traffic,
+    describe_members,
     describe_model,
     describe_plan,
     describe_requirements,
@@ -38,6 +39,7 @@ lazy from decentra.config.manifest import MODE_DESCRIPTIONS
 lazy from decentra.devices.feasibility import find_problems
 lazy from decentra.devices.footprint import is_large
 lazy from decentra.devices.forecast import forecast_resources, lr_warning
+lazy from decentra.protocol.placement import num_needed_members
 lazy from decentra.protocol.removal import describe_withdrawal, withdrawal_report
 lazy from decentra.runs.creating.dataset_listing import list_dataset
 lazy from decentra.runs.creating.link_codecs import describe_faster_host
@@ -376,6 +378,7 @@ def _to_json(manifest: Manifest) -> dict[str, Any]:
         "codec": manifest.codec_name,
         "update_codec": manifest.codec.updates or manifest.codec_name,
         "max_senders": manifest.rounds.max_senders,
+        "num_needed_members": num_needed_members(manifest),
         "uplink_warning": describe_faster_host(manifest),
         "problems": find_problems(manifest),
         "withdrawal": withdrawal_report(manifest),
@@ -409,6 +412,8 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
         print(f"plan: {plan}")
     if traffic := describe_host_traffic(manifest):
         print(f"host's traffic: {traffic}")
+    if members := describe_members(manifest):
+        print(f"guests: {members}")
     print(f"withdrawal: {describe_withdrawal(manifest)}")
     print(f"this machine {describe_fit(manifest)}")
     if is_large(manifest.model.size):

@@ -13,17 +13,22 @@ from typing import Annotated
 import typer
 
 from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
+from decentra.cli.organising.revoke import parse_subject
 from decentra.cli.output import print_answer, print_json, print_note
 from decentra.errors import ConfigError
 from decentra.runtime.system import shell_command
 from decentra.runtime.units import pluralise
 lazy from decentra.host.admin_client import AdminClient
 lazy from decentra.host.expected_peers import expect_uses
+lazy from decentra.host.guests import describe_shared_invite, is_safe_to_post, note_members
 lazy from decentra.host.invitees import register_invitees
 lazy from decentra.host.invites import TRUSTED_IGNORED_WARNING, Invitees, parse_names
+lazy from decentra.host.public_invite import admits_only_guests, note_public_invite
 lazy from decentra.protocol.auth.credentials import Token
 lazy from decentra.protocol.auth.invite import Invite
 lazy from decentra.protocol.messages import Role
+lazy from decentra.protocol.run_state import RunState
+lazy from decentra.runs.coverage import with_folder
 lazy from decentra.runs.run_dir import RunDir, expiry_after
 lazy from decentra.runtime.event_loop import run_once
 lazy from decentra.runtime.transport.reachability import describe_limit
@@ -62,6 +67,14 @@ def invite(
     ] = None,
     uses: UsesOpt = None,
     trusted: TrustedOpt = False,
+    is_public: Annotated[
+        bool | None,
+        typer.Option(
+            "--public/--no-public",
+            help="show this multi-use or open invite on the run's web page; default: if it admits "
+            "10 peers or more, and the run checks its guests against members",
+        ),
+    ] = None,
     max_experts: Annotated[
         int,
         typer.Option(min=0, max=MAX_NUMBER, help="let the peer choose up to this many experts"),
@@ -77,7 +90,9 @@ def invite(
     close: Annotated[
         str | None,
         typer.Option(
-            metavar="ID", help="stop this invite from admitting new peers; admitted peers remain"
+            metavar="INVITE",
+            help="stop this invite from admitting new peers for good; admitted peers remain. "
+            "Takes the invite, its id, or a file containing it",
         ),
     ] = None,
     days: Annotated[
@@ -112,7 +127,8 @@ def invite(
     manifest = RunDir(run_dir).manifest()
     sign = _signer(run_dir, bootstrap or (), service or ())
     if invitees.is_open_invite(manifest) and (days, role, max_experts) == (None, None, 0):
-        _print_open_invite(sign(None), as_json=as_json)
+        risk = _offer_to_public(RunDir(run_dir), invitees, sign(None), is_public=is_public)
+        _print_open_invite(sign(None), risk, as_json=as_json)
         return
 
     days = DEFAULT_DAYS if days is None else days
@@ -125,6 +141,11 @@ def invite(
         )
         for token in invitees.tokens(expiry_after(days))
     ]
+    if is_public and not admits_only_guests(tokens[0]):
+        raise ConfigError(
+            "--public needs an invite for several guests: pass --uses, and no names, --trusted, "
+            "--max-experts or other --role than trainer"
+        )
     invites = {token: sign(token) for token in tokens}
     if manifest.is_sync and trusted:
         print_note(TRUSTED_IGNORED_WARNING)
@@ -132,7 +153,33 @@ def invite(
         _register_invitees(run_dir, tokens, service)
     if manifest.is_sync and (uses or 1) > 1 and role in (None, "trainer"):
         expect_uses(RunDir(run_dir), tokens[0])
-    _print_invites(run_dir, invites, days, as_json=as_json)
+    if manifest.outer.judges_guests and names and role in (None, "trainer"):
+        note_members(RunDir(run_dir))
+    risk = ""
+    if admits_only_guests(tokens[0]):
+        risk = _offer_to_public(RunDir(run_dir), invitees, invites[tokens[0]], is_public=is_public)
+    _print_invites(run_dir, invites, days, risk, as_json=as_json)
+
+
+def _offer_to_public(
+    run: RunDir, invitees: Invitees, invite: Invite, *, is_public: bool | None
+) -> str:
+    """Notes an invite for the run's page if it belongs there, and returns any warning about it."""
+    manifest = run.manifest()
+    state = RunState(manifest)  # the host has noted in the directory whether the run has members
+    is_shared = invitees.is_shared(manifest)
+    # The page of an open run has its invite by default, and keeps it unless told otherwise.
+    may_replace = manifest.outer.judges_guests and manifest.admission.mode != "open"
+    is_default = is_public is None and is_shared and may_replace and is_safe_to_post(run, state)
+    is_hidden = is_public is False and not invite.token
+    is_on_page = False
+    if (is_public or is_default or is_hidden) and run.public_services():
+        note_public_invite(run, invite, is_shown=is_public)
+        is_on_page = is_default or bool(is_public)
+    warning = describe_shared_invite(run, state) if is_shared or is_public else ""
+    if is_on_page:
+        print_note("the run's page shows this invite to everyone who can open the page")
+    return with_folder(warning, run.root)
 
 
 def _register_invitees(
@@ -142,9 +189,10 @@ def _register_invitees(
         print_note(answer)
 
 
-def _close(run_dir: Path, invite_id: str, services: Sequence[str] | None) -> str:
+def _close(run_dir: Path, text: str, services: Sequence[str] | None) -> str:
+    invite_id = parse_subject(text).value
     organiser = AdminClient(RunDir(run_dir), services)
-    return run_once(lambda: organiser.close_invite(invite_id.removeprefix("invite:")))
+    return run_once(lambda: organiser.close_invite(invite_id))
 
 
 def _signer(
@@ -163,13 +211,15 @@ def _signer(
     return lambda token: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
 
 
-def _describe_reachability(invite: Invite) -> str:
+def _describe_problems(invite: Invite, risk: str) -> str:
     limit = describe_limit(invite.services)
-    return f"This invite {limit}; 'decentra host' explains how to change that." if limit else ""
+    problems = [limit and f"This invite {limit}; 'decentra host' explains how to change that."]
+    problems.append(risk and f"Warning: {risk}")
+    return "\n".join(filter(None, problems))
 
 
-def _print_open_invite(invite: Invite, *, as_json: bool) -> None:
-    warning = _describe_reachability(invite)
+def _print_open_invite(invite: Invite, risk: str, *, as_json: bool) -> None:
+    warning = _describe_problems(invite, risk)
     if as_json:
         result = {"ok": True, "invite": invite.encode(), "invites": {}, "token": None}
         print_json({**result, "uses": None, "days": None, "warning": warning})
@@ -181,10 +231,10 @@ def _print_open_invite(invite: Invite, *, as_json: bool) -> None:
 
 
 def _print_invites(
-    run_dir: Path, invites: dict[Token, Invite], days: float, *, as_json: bool
+    run_dir: Path, invites: dict[Token, Invite], days: float, risk: str, *, as_json: bool
 ) -> None:
     first_token, first = next(iter(invites.items()))
-    warning = _describe_reachability(first)
+    warning = _describe_problems(first, risk)
     if as_json:
         invites_by_name = {
             token.name: invite.encode() for token, invite in invites.items() if token.name

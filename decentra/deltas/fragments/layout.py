@@ -138,6 +138,11 @@ class Fragment:
             parts.append(_place_slots(self.id, self.module, slots))
         return tuple(parts)
 
+    @cached_property
+    def tensors(self) -> tuple[Fragment, ...]:
+        """One sub-fragment for each slot."""
+        return tuple(_place_slots(self.id, DENSE, [slot]) for slot in self.slots)
+
     @property
     def spans(self) -> tuple[tuple[int, int], ...]:
         """The (start, length) of each of the `parts` in the vector."""

@@ -50,6 +50,7 @@ from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
 from decentra.deltas.outer.outliers import NOTABLE_FRACTION, TINY, OutlierBound
+from decentra.deltas.verdicts import Verdict
 from decentra.ids import PeerId
 
 MAX_INFLUENCE = 2.0
@@ -76,6 +77,7 @@ class WeightedDelta:
         packet: The encoded delta as received from the peer.
         age: The delta's staleness, measured in rounds since the peer's previous delta.
         num_steps: In an asynchronous run, the number of local steps that the delta contains.
+        verdict: For a guest's delta, whether it counts.
     """
 
     delta: DecodedPacket
@@ -86,6 +88,7 @@ class WeightedDelta:
     packet: bytes = field(default=b"", repr=False)
     age: int = 1
     num_steps: int = 0
+    verdict: Verdict | None = None
 
     def weight(self, part: int) -> float:
         """Returns the aggregation weight of the given part."""

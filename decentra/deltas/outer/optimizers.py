@@ -44,11 +44,13 @@ class PeerDelta:
             local steps in a sync run. The weights of a round sum to 1. In an async run, clipping
             reduces the weight, and pretraining also discounts stale deltas.
         kept: The scale factor that clipping applies to the delta.
+        largest_weight: If this is the mean delta of several guests, the largest weight among them.
     """
 
     sent: DecodedPacket
     weight: float
     kept: float = 1.0
+    largest_weight: float | None = None
 
     def values(self) -> Tensor:
         """Returns the clipped delta as a new tensor, fp32 [n]."""
@@ -97,7 +99,7 @@ class Mean(OuterOptimizer):
     """
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
-        largest = max(delta.weight for delta in deltas)
+        largest = _largest_weight(deltas)
         return weighted_mean(part, deltas).mul_(self.lr / max(1.0, self.lr * largest))
 
 
@@ -117,7 +119,7 @@ class WhitenedMean(OuterOptimizer):
     lr: float = MAX_WEAK_GAIN
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
-        max_gain = min(self.lr, 1 / max(delta.weight for delta in deltas))
+        max_gain = min(self.lr, 1 / _largest_weight(deltas))
         mean_n = weighted_mean(part, deltas).mul_(min(self.lr, 1.0))
         return _whiten(part, mean_n, max_gain)
 
@@ -204,7 +206,7 @@ class AdaptiveNesterov(OuterOptimizer):
     momentum: float = Field(0.7, ge=0, lt=1)
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
-        gain = max(delta.weight for delta in deltas) ** -GAIN_EXPONENT
+        gain = _largest_weight(deltas) ** -GAIN_EXPONENT
         beta = min(self.momentum, 1 - 1 / gain)
         mean_n = weighted_mean(part, deltas)
         carry_n = state_Sn[0].add_(mean_n).mul_(beta)
@@ -227,6 +229,10 @@ def weighted_mean(part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
     for delta in deltas:
         delta.sent.add_to(mean_n, delta.weight * delta.kept)
     return mean_n
+
+
+def _largest_weight(deltas: Sequence[PeerDelta]) -> float:
+    return max(delta.largest_weight or delta.weight for delta in deltas)
 
 
 def _whiten(part: Fragment, step_n: Tensor, max_gain: float) -> Tensor:

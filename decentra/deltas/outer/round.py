@@ -9,7 +9,7 @@ performs no I/O.
 Shapes: N elements per fragment, n elements per part, S state vectors of the outer optimizer.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 
@@ -21,6 +21,7 @@ from decentra.config.formats import (
     FIRST_FORMAT_WITH_OUTLIER_BOUND,
     FIRST_FORMAT_WITH_PERSONAL_CLIPPING,
 )
+from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.deltas.outer.clipping import (
@@ -30,6 +31,8 @@ from decentra.deltas.outer.clipping import (
     split_into_parts,
 )
 from decentra.deltas.outer.encoding import EncodedUpdate, encode_update
+from decentra.deltas.outer.guest_rules import GuestMean
+from decentra.deltas.outer.guests import GuestJudge
 from decentra.deltas.outer.optimizers import Mean, OuterOptimizer, PeerDelta
 from decentra.deltas.outer.outliers import NOTABLE_FRACTION, OutlierBound
 from decentra.deltas.outer.slices import SliceDelta, clip_factors, protected_fractions
@@ -81,6 +84,8 @@ class Round:
         active_fraction: The fraction of trainers scheduled for this round (partial participation).
         residual: The encoded compression error of the previous update, for error feedback.
         state_SN: The optimizer state, fp32, or None before the first step.
+        judge: In a run that judges its guests, their history. `reduce_round` modifies it in place.
+        guests: The senders that `judge` judges.
     """
 
     manifest: Manifest
@@ -95,6 +100,8 @@ class Round:
     active_fraction: float = 1.0
     residual: bytes = b""
     state_SN: Tensor | None = None
+    judge: GuestJudge | None = None
+    guests: Collection[PeerId] = ()
 
     @property
     def is_last(self) -> bool:
@@ -138,14 +145,19 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
 
     Args:
         current: The round's settings and state.
-        deltas: At least one delta, keyed by sender. They are summed in iteration order.
+        deltas: The deltas by sender, of which one is not a guest's. They are summed in this order.
 
     Raises:
         TrainingError: If the outer step contains infinite or NaN values.
     """
-    clipped = _clip(current, deltas)
+    deltas = _with_ages(current, deltas)
+    guests = {peer: delta for peer, delta in deltas.items() if peer in current.guests}
+    clipped = _clip(current, {peer: deltas[peer] for peer in deltas if peer not in guests})
     if current.bounds_outliers:
         clipped = replace(clipped, deltas=_bound_outliers(current, clipped.deltas))
+    guest_means: Sequence[GuestMean | None] = [None] * len(current.fragment.parts)
+    if current.judge is not None:
+        guest_means, guests = current.judge.judge(current.fragment, clipped.deltas, guests)
     old_state_SN = current.state_SN
     if old_state_SN is None:
         num_vectors = current.optimizer.num_state_vectors
@@ -154,13 +166,17 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
     update = encode_update(
         current.fragment,
         current.manifest,
-        _outer_step(current, clipped.deltas, state_SN),
+        _outer_step(current, clipped.deltas, guest_means, state_SN),
         clipped.deltas,
         residual=current.residual,
         step_fraction=clipped.step_fraction,
         limit=current.limit,
         is_last=current.is_last,
     )
+    if current.judge is not None:
+        current.judge.record_update(current.fragment.id, update.packet)
+        all_tokens = zip(update.tokens, *(guest.tokens for guest in guests.values()), strict=True)
+        update = replace(update, tokens=tuple(map(sum, all_tokens)))
     # If the step was clipped, trainers add the remainder to their next deltas (error feedback).
     # Scale the optimizer state's change equally, so that momentum does not count it twice.
     state_SN.lerp_(old_state_SN, 1 - update.step_fraction)
@@ -173,18 +189,24 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
         clipped_deltas = {
             peer: replace(delta, is_clipped=True) for peer, delta in clipped_deltas.items()
         }
-    return RoundResult(update, clipped_deltas, state_SN)
+    return RoundResult(update, clipped_deltas | guests, state_SN)
+
+
+def _with_ages(
+    current: Round, deltas: Mapping[PeerId, WeightedDelta]
+) -> Mapping[PeerId, WeightedDelta]:
+    """Adds the rounds since each sender's previous delta, if the run discounts stale deltas."""
+    if isinstance(current.bounds, SliceRound) or not current.manifest.discounts_stale_deltas:
+        return deltas
+    ages = current.bounds.record_round(deltas)
+    # The minimum stops a trainer from gaining weight by sending ahead of schedule.
+    min_age = round(1 / current.active_fraction)
+    return {peer: replace(deltas[peer], age=max(ages[peer], min_age)) for peer in deltas}
 
 
 def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDeltas:
     if isinstance(current.bounds, SliceRound):
         return ClippedDeltas(_clip_slices(current, current.bounds, deltas))
-    if current.manifest.discounts_stale_deltas:
-        ages = current.bounds.record_round(deltas)
-        # Staleness discount: a delta's weight is divided by the rounds since the sender's previous
-        # delta. The minimum stops a trainer from gaining weight by sending ahead of schedule.
-        min_age = round(1 / current.active_fraction)
-        deltas = {peer: replace(deltas[peer], age=max(ages[peer], min_age)) for peer in deltas}
     if current.manifest.outer.clipping:
         return current.bounds.clip(
             deltas,
@@ -272,7 +294,12 @@ def _bound_outliers(
     return bounded
 
 
-def _outer_step(current: Round, deltas: Mapping[PeerId, WeightedDelta], state_SN: Tensor) -> Tensor:
+def _outer_step(
+    current: Round,
+    deltas: Mapping[PeerId, WeightedDelta],
+    guest_means: Sequence[GuestMean | None],
+    state_SN: Tensor,
+) -> Tensor:
     """Returns the outer step, fp32 [N]. Deltas are weighted separately for each expert."""
     fragment = current.fragment
     # `nn.Module` buffers use a plain mean: a larger step could make a BatchNorm variance negative.
@@ -282,15 +309,49 @@ def _outer_step(current: Round, deltas: Mapping[PeerId, WeightedDelta], state_SN
     parts = {peer: split_into_parts(delta.delta, fragment) for peer, delta in deltas.items()}
 
     step_N = torch.zeros(fragment.num_elements)
-    for index, (start, length) in enumerate(fragment.spans):
-        total_weight = sum(delta.weight(index) for delta in deltas.values())
-        peer_deltas = [
-            PeerDelta(parts[peer][index], delta.weight(index) / total_weight, delta.kept(index))
+    for index, (start, _) in enumerate(fragment.spans):
+        part_deltas = [
+            PeerDelta(parts[peer][index], delta.weight(index), delta.kept(index))
             for peer, delta in deltas.items()
             if delta.weight(index)
         ]
-        if peer_deltas:
-            span = slice(start, start + length)
-            step_n = optimizer.step(fragment.parts[index], peer_deltas, state_SN[:, span])
+        for unit, offset, unit_deltas in _units(
+            fragment.parts[index], part_deltas, guest_means[index]
+        ):
+            span = slice(start + offset, start + offset + unit.num_elements)
+            step_n = optimizer.step(unit, _normalised(unit_deltas), state_SN[:, span])
             step_N[span].add_(step_n, alpha=current.active_fraction)
     return step_N
+
+
+def _units(
+    part: Fragment, deltas: list[PeerDelta], guests: GuestMean | None
+) -> Iterator[tuple[Fragment, int, list[PeerDelta]]]:
+    """Yields the pieces of a part that take an outer step, each with its offset and its deltas.
+
+    The guests' weight differs between tensors, and the outer gain must follow it.
+    """
+    if guests is None:
+        if deltas:
+            yield part, 0, deltas
+        return
+    for index, (tensor, slot) in enumerate(zip(part.tensors, part.slots, strict=True)):
+        span = [(slot.offset, slot.size)]
+        own = [replace(delta, sent=delta.sent.split(span)[0]) for delta in deltas]
+        if weight := float(guests.weights_T[index]):
+            values = guests.values_n[slot.offset : slot.offset + slot.size]
+            mean = DecodedPacket(slot.size, segments=((0, values),))
+            own.append(PeerDelta(mean, weight, largest_weight=float(guests.largest_T[index])))
+        yield tensor, slot.offset, own
+
+
+def _normalised(deltas: Sequence[PeerDelta]) -> list[PeerDelta]:
+    total = sum(delta.weight for delta in deltas)
+    return [
+        replace(
+            delta,
+            weight=delta.weight / total,
+            largest_weight=delta.largest_weight and delta.largest_weight / total,
+        )
+        for delta in deltas
+    ]

@@ -49,6 +49,8 @@ class TrainingRecord:
         note: The caption shown below the table.
         warning: A warning about what is missing from the exported model.
         stages: One sentence per training stage, describing its dataset and token count.
+        contributors: The name and the accepted tokens of each contributor, most tokens first.
+        contributors_note: The caption shown below the contributors.
     """
 
     num_rounds: int = 0
@@ -56,6 +58,8 @@ class TrainingRecord:
     note: str = ""
     warning: str = ""
     stages: Sequence[str] = ()
+    contributors: Sequence[tuple[str, int]] = ()
+    contributors_note: str = ""
 
 
 @dataclass(frozen=True)
@@ -109,6 +113,7 @@ def write_card(folder: Path, card: ModelCard) -> None:
         "## Use",
         _LOCAL_FOLDER if (folder / BASE_CONFIG).is_file() else _ANY_FOLDER,
         f"```python\n{code}\n```",
+        *_contributor_sections(card.training),
     ]
     text = "\n\n".join(section for section in sections if section)
     (folder / README_FILE).write_text(f"{text}\n", encoding="utf-8")
@@ -212,9 +217,21 @@ def _training_sections(training: TrainingRecord) -> list[str]:
         summary += "\n\n" + "\n".join(f"- {escape(stage)}" for stage in stages)
     if len(training.table) < 2:
         return ["## Training", summary]
-    header, *rows = [f"| {' | '.join(map(_escape_cell, cells))} |" for cells in training.table]
-    rule = "|---" * len(training.table[0]) + "|"
-    return ["## Training", summary, "\n".join([header, rule, *rows]), escape(training.note)]
+    return ["## Training", summary, _format_table(training.table), escape(training.note)]
+
+
+def _contributor_sections(training: TrainingRecord) -> list[str]:
+    if not training.contributors:
+        return []
+    table = [("rank", "contributor", "accepted tokens")]
+    for rank, (name, num_tokens) in enumerate(training.contributors, start=1):
+        table.append((str(rank), name, f"{num_tokens:,}"))
+    return ["## Contributors", _format_table(table), escape(training.contributors_note)]
+
+
+def _format_table(table: Sequence[Sequence[str]]) -> str:
+    header, *rows = [f"| {' | '.join(map(_escape_cell, cells))} |" for cells in table]
+    return "\n".join([header, "|---" * len(table[0]) + "|", *rows])
 
 
 def _without_links(text: str) -> str:

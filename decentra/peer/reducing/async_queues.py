@@ -12,19 +12,24 @@ This module performs no I/O. Callers pass in the event loop time in seconds.
 
 import math
 from collections.abc import Collection, Sequence
+from functools import cached_property
 
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.outer.clipping import MIN_VOTERS, Clipper
+from decentra.deltas.outer.guests import GuestJudge
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.reducing.delta_queues import DeltaQueues, RoundDeltas
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
 from decentra.peer.view import RunView
 from decentra.protocol import pacing, timing, validation
+from decentra.protocol.coordination.client_sampling import sample_size
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.stragglers import StragglerPolicy
 
 SMALL_PACKET_BYTES = 1 << 18  # below this size, message overhead outweighs the packet itself
+# Guests that send out of turn must not overload the reducer. Slow ones do so for honest reasons.
+MAX_GUESTS_PER_PLACE = 2
 
 
 class DeltaQueue:
@@ -33,11 +38,14 @@ class DeltaQueue:
     Attributes:
         deltas: The newest delta of each sender.
         start: The number of the log entry that last updated the fragment.
+        guests: The senders that are guests, each with whether its previous delta counted. Their
+            deltas only accompany a member's, so they neither trigger nor delay a round.
     """
 
     def __init__(self, manifest: Manifest, start: int) -> None:
         self.deltas: dict[PeerId, ReceivedDelta] = {}
         self.start = start
+        self.guests: dict[PeerId, bool] = {}
         self._manifest = manifest
         self._stragglers = StragglerPolicy[PeerId](manifest.rounds.straggler_timeout_s)
         self._allowed_at: dict[PeerId, float] = {}  # earliest next merge for each sender
@@ -83,16 +91,25 @@ class DeltaQueue:
         self._awaited = awaited
         interval_s = self._manifest.rounds.min_interval_s or 0.0
         oldest_credit_at = now - validation.MAX_LAST_DELTAS * interval_s
-        selected = {}
-        for peer, delta in sorted(self.deltas.items()):
-            if delta.packet and self.allowed_at(peer) <= now:
-                selected[peer] = delta
-                self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
-        return selected
+        ready = [
+            peer
+            for peer, delta in self.deltas.items()
+            if delta.packet and self.allowed_at(peer) <= now
+        ]
+        members = [peer for peer in ready if peer not in self.guests]
+        guests = sorted(
+            self.guests.keys() & ready,
+            key=lambda peer: (not self.guests[peer], self.deltas[peer].arrived_at, peer),
+        )
+        max_guests = MAX_GUESTS_PER_PLACE * sample_size(self._manifest) if members else 0
+        senders = sorted(members + guests[:max_guests])
+        for peer in senders:
+            self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
+        return {peer: self.deltas[peer] for peer in senders}
 
     def due_at(self, awaited: Collection[PeerId]) -> float:
         """Returns the time at which to merge if no further delta arrives from `awaited`."""
-        senders = [peer for peer, delta in self.deltas.items() if delta.packet]
+        senders = [peer for peer in self._arrival_times() if self.deltas[peer].packet]
         if not senders:
             return math.inf
         first_at = min(self.deltas[peer].arrived_at for peer in senders)
@@ -103,7 +120,8 @@ class DeltaQueue:
         return max(due_at, min(map(self.allowed_at, senders)))
 
     def _arrival_times(self) -> dict[PeerId, float]:
-        return {peer: delta.arrived_at for peer, delta in self.deltas.items()}
+        members = [peer for peer in self.deltas if peer not in self.guests]
+        return {peer: self.deltas[peer].arrived_at for peer in members}
 
     def _minority_due_at(self, awaited: Collection[PeerId]) -> float:
         """Returns the earliest time at which a minority of the trainers may complete a round.
@@ -131,6 +149,10 @@ class AsyncDeltaQueues(DeltaQueues):
         self._clippers: dict[FragmentId, Clipper] = {}
         self._queues: dict[FragmentId, DeltaQueue] = {}
 
+    @cached_property
+    def _judge(self) -> GuestJudge:
+        return GuestJudge(self._view.state.manifest.outer.max_weight)
+
     def get_queue(self, fragment: FragmentId) -> DeltaQueue:
         """Returns a fragment's queue."""
         if fragment not in self._queues:
@@ -142,11 +164,12 @@ class AsyncDeltaQueues(DeltaQueues):
     def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> bool:
         if packet and not self._is_mergeable(sender, header):
             return False
-        is_slow = sender in self._view.plan.slow.trainers
+        is_guest = self._view.state.is_guest(sender)
+        is_slow = is_guest or sender in self._view.plan.slow.trainers
         self.get_queue(header.fragment).add(
             sender, ReceivedDelta(header, packet, now), is_slow=is_slow
         )
-        if len(packet) < SMALL_PACKET_BYTES:
+        if len(packet) < SMALL_PACKET_BYTES and not is_guest:
             self._small_delta_at = now
         self.changed.set()
         return True
@@ -179,7 +202,8 @@ class AsyncDeltaQueues(DeltaQueues):
     def _awaited_trainers(self, fragment: FragmentId) -> list[PeerId]:
         view = self._view
         sampled = view.trainers(fragment, peer_ids=view.plan.current_trainers)
-        active = [peer for peer in sampled if not view.peer(peer).is_idle]
+        members = [peer for peer in sampled if not view.state.is_guest(peer)]
+        active = [peer for peer in members if not view.peer(peer).is_idle]
         return [peer for peer in active if peer not in view.plan.slow.trainers]
 
     def _linger_until(self, due_fragments: Sequence[FragmentId], ready_since: float) -> float:
@@ -210,9 +234,13 @@ class AsyncDeltaQueues(DeltaQueues):
         clipper = self._clippers.pop(fragment.id, new_clipper)
         # While the run is stopping, keep the delta history of departed peers. The clipper needs it
         # as a reference for the last deltas of the remaining peers.
+        guests = view.state.guests_among({*trainers, *deltas})
         if not view.state.is_stopping:
             clipper.retain_only({*trainers, *deltas})
-        return RoundDeltas(deltas, clipper, pacing.active_fraction(view.plan, deltas, trainers))
+            self._judge.retain_only(fragment.id, guests)
+        active_fraction = pacing.active_fraction(view.plan, deltas, trainers, guests)
+        judge = self._judge if view.state.judges_guests else None
+        return RoundDeltas(deltas, clipper, active_fraction, judge, guests.keys())
 
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
         fragment = job.round.fragment.id
@@ -237,7 +265,8 @@ class AsyncDeltaQueues(DeltaQueues):
 
     def _drop_stale(self, fragment: FragmentId) -> None:
         """Drops the deltas that can no longer be merged. Trainers resend them if necessary."""
-        deltas = self.get_queue(fragment).deltas
-        for sender, delta in list(deltas.items()):
+        queue = self.get_queue(fragment)
+        for sender, delta in list(queue.deltas.items()):
             if delta.packet and not self._is_mergeable(sender, delta.header):
-                del deltas[sender]
+                del queue.deltas[sender]
+        queue.guests = self._view.state.guests_among(queue.deltas)

@@ -7,11 +7,12 @@ run log can make buffered deltas obsolete.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.outer.clipping import Clipper
+from decentra.deltas.outer.guests import GuestJudge
 from decentra.deltas.outer.round import SliceRound
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
@@ -30,11 +31,15 @@ class RoundDeltas:
         bounds: The context for clipping the deltas.
         active_fraction: The fraction of trainers scheduled for this round, which is below 1 with
             partial participation.
+        judge: The judge, if the run judges its guests.
+        guests: The senders that it judges.
     """
 
     deltas: Mapping[PeerId, ReceivedDelta]
     bounds: SliceRound | Clipper
     active_fraction: float = 1.0
+    judge: GuestJudge | None = None
+    guests: Collection[PeerId] = ()
 
 
 class DeltaQueues(ABC):

@@ -118,7 +118,8 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
             damaged.append(peer)
     if is_sync:  # a synchronous round needs a delta from every peer
         deltas |= {peer: _empty_delta(fragment) for peer in damaged}
-    if not deltas:
+    members = {peer: delta for peer, delta in deltas.items() if peer not in job.round.guests}
+    if not members:
         return MergeResult(damaged)
 
     result = reduce_round(with_reducer_state(job.round, job.reducer_state), deltas)
@@ -133,6 +134,7 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
                 num_tokens=sum(delta.tokens),
                 is_clipped=delta.is_clipped or peer in damaged,
                 kept=merged_fraction * header.trained_fraction,
+                verdict=delta.verdict,
             )
         )
     update = result.update
@@ -157,7 +159,7 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
         state = _store(blobs, result.state_SN.numpy().tobytes())
     # Check only dense fragments. Deltas of unused experts (from weight decay) and of buffers can
     # legitimately be identical across peers.
-    duplicates = _find_duplicates(deltas) if fragment.module == DENSE else ()
+    duplicates = _find_duplicates(members) if fragment.module == DENSE else ()
     return MergeResult(damaged, report, update.packet, state, duplicates, unstored)
 
 

@@ -231,6 +231,8 @@ class Reducer:
             slow=view.plan.slow.trainers,
             active_fraction=selected.active_fraction,
             state_SN=state_SN,
+            judge=selected.judge,
+            guests=selected.guests,
         )
         return MergeJob(
             current, fragment_state.entry, view.local_peer, selected.deltas, reducer_state

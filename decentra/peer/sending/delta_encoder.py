@@ -122,7 +122,7 @@ class DeltaEncoder:
                 progress=fragment_progress,
                 delta_id=replace(self.delta_id, num_rollbacks=state.num_rollbacks),
                 is_last=is_last,
-                is_only_trainer=self.view.trainers(fragment) == [self.view.local_peer],
+                is_only_trainer=self.view.is_only_trainer(fragment),
             )
             jobs.append(job)
         return jobs

@@ -61,12 +61,13 @@ class Departure:
             await asyncio.sleep(POLL_S)
 
     def _unfinished_trainers(self) -> list[PeerView]:
-        """Returns the other unfinished trainers, or an empty list until this peer has finished."""
+        """Returns the other unfinished trainers except guests, once this peer has finished."""
         if not self.sender.has_sent_all:
             return []
         view = self.session.view
         trainers = [peer for peer in view.peers.values() if peer.role is Role.TRAINER]
-        return [peer for peer in trainers if peer.peer != view.local_peer and not peer.is_idle]
+        members = [peer for peer in trainers if not view.state.is_guest(peer.peer)]
+        return [peer for peer in members if peer.peer != view.local_peer and not peer.is_idle]
 
     def _timeout_s(self, unfinished: Sequence[PeerView]) -> float:
         """Returns how many seconds this peer waits before leaving if nothing changes."""

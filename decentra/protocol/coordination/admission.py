@@ -9,6 +9,7 @@ The server verifies all signatures before these checks run. This module performs
 """
 
 import shlex
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from decentra.errors import (
@@ -41,6 +42,7 @@ class Applicant:
         max_uses: The number of peers that the invite admits; None if the peer was already admitted.
         is_replacement: Whether the invite lets the peer replace the member with this name.
         is_named: Whether `name` comes from the invite.
+        was_admitted: Whether the peer has this host's credentials, although the log has lost it.
     """
 
     peer: PeerId
@@ -51,6 +53,7 @@ class Applicant:
     max_uses: int | None = None
     is_replacement: bool = False
     is_named: bool = False
+    was_admitted: bool = False
 
 
 def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admitted | None:
@@ -92,8 +95,14 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
     if previous is not None and previous.peer != state.host:
         _check_role(previous, applicant.role)
         return log.Admitted(applicant.peer, previous.role, previous.name, rights, previous.peer)
+    is_guest = not (rights.is_personal or rights.is_trusted)
+    if is_guest and state.is_admission_closed and not applicant.was_admitted:
+        raise Refused(
+            "the organiser has closed this run to new peers; try again later, or ask for a "
+            "personal invite. If you have joined before, use the same --name and --dir as then"
+        )
     _check_not_duplicate(membership, applicant)
-    if len(membership.slot_holders(now, with_expected=True)) >= state.manifest.admission.max_peers:
+    if _is_full(state, membership.slot_holders(now, with_expected=True), is_guest=is_guest):
         raise Refused(_describe_full(state))
     return log.Admitted(applicant.peer, applicant.role, _unique_name(state, applicant), rights)
 
@@ -157,7 +166,7 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
     if hello.role is Role.TRAINER:
         _check_share(state, member, hello)
     others = membership.slot_holders(now, with_expected=False) - {hello.peer}
-    if len(others) >= state.manifest.admission.max_peers and hello.peer != state.host:
+    if _is_full(state, others, is_guest=state.is_guest(hello.peer)) and hello.peer != state.host:
         raise HostBusy(
             f"{_describe_full(state)}; this peer will be admitted when another one leaves"
         )
@@ -211,7 +220,8 @@ def _check_not_duplicate(membership: Membership, applicant: Applicant) -> None:
     """
     state = membership.state
     existing = state.find_member(applicant.name)
-    if existing is None or existing.peer == state.host:
+    # A guest can choose any free name, which must not keep out the person who is invited by it.
+    if existing is None or existing.peer == state.host or state.is_guest(existing.peer):
         return
     is_missed = existing.name in state.participants and not membership.has_stream(existing.peer)
     if applicant.is_named or is_missed:
@@ -232,6 +242,12 @@ def _replace_hint(state: RunState, member: log.Member) -> str:
         f" If you are {name} and have lost your state directory, ask the organiser for an invite "
         f"that restores your membership: {command}"
     )
+
+
+def _is_full(state: RunState, holders: Collection[PeerId], *, is_guest: bool) -> bool:
+    """Returns whether a peer finds no free slot. Guests never take the slot of another peer."""
+    rivals = [peer for peer in holders if is_guest or not state.is_guest(peer)]
+    return len(rivals) >= state.manifest.admission.max_peers
 
 
 def _describe_full(state: RunState) -> str:

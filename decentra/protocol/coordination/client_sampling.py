@@ -7,7 +7,8 @@ Sampling is deterministic, based on a hash of the sample's sequence number. This
 I/O.
 """
 
-from collections.abc import Collection, Sequence
+import math
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from decentra.config import Manifest
@@ -59,6 +60,30 @@ class ClientSampler:
         for peer in selected:
             self._last_sampled_at[peer] = self._number
         return tuple(sorted(selected))
+
+    def choose(
+        self, trainers: Sequence[PeerId], guests: Mapping[PeerId, bool], size: int
+    ) -> tuple[PeerId, ...]:
+        """Like `sample`, but if there are guests, only they take turns.
+
+        Args:
+            trainers: The candidates.
+            guests: Whether each guest's latest delta counted. Those that did come first, so that a
+                flood of keys cannot displace them. A quarter of the places is kept for the others.
+            size: The number of trainers to choose, which is exceeded if most are members.
+        """
+        if not guests:
+            return self.sample(trainers, size)
+        members = [peer for peer in trainers if peer not in guests]
+        counted = [peer for peer in trainers if guests.get(peer)]
+        others = [peer for peer in trainers if peer in guests and not guests[peer]]
+        num_places = max(size - len(members), size // 2)
+        if len(counted) + len(others) <= num_places:
+            return ()
+        num_counted = num_places - min(len(others), math.ceil(num_places / 4))
+        first = self.sample(counted, num_counted) or counted
+        second = self.sample(others, num_places - len(first)) or others
+        return tuple(sorted({*members, *first, *second}))
 
     def retain_only(self, peers: Collection[PeerId]) -> None:
         """Removes the records of all peers except the given ones."""

@@ -30,6 +30,7 @@ from collections.abc import Collection, Iterable, Set
 from dataclasses import dataclass, replace
 
 from decentra.config import Manifest
+from decentra.config.formats import FIRST_FORMAT_WITH_GUESTS
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log, names, participation, results, validation
 from decentra.protocol.coordination import admission
@@ -81,7 +82,10 @@ AdminCommand = (
     log.Stopping
     | log.Revocation
     | log.InviteClosed
+    | log.AdmissionChanged
     | log.Allowed
+    | log.MembersInvited
+    | log.Promoted
     | log.Rollback
     | log.Ended
     | log.Resumed
@@ -221,8 +225,16 @@ class Coordinator:
                 return self._revoke(command, now)
             case log.InviteClosed() if command.invite not in state.closed_invites:
                 return self._write(command, now)
+            case log.AdmissionChanged() if state.manifest.format >= FIRST_FORMAT_WITH_GUESTS:
+                is_change = command.is_closed != state.is_admission_closed
+                return self._write(command, now) if is_change else []
             case log.Allowed() if command.name not in state.allowed:
                 return self._write(command, now)
+            case log.MembersInvited() if state.manifest.outer.judges_guests:
+                return [] if state.judges_guests else self._write(command, now)
+            case log.Promoted() if state.manifest.format >= FIRST_FORMAT_WITH_GUESTS:
+                member = state.find_member(command.name)
+                return [] if member is None or member.is_personal else self._write(command, now)
             case log.Rollback():
                 return self._roll_back(command, now)
             case log.Participant():
@@ -375,7 +387,7 @@ class Coordinator:
         if not reports or state.is_over or self.ending.are_weights_final or not state.may_merge:
             return []
 
-        trainers = self.membership.present_trainers()
+        trainers = self.membership.without_guests(self.membership.present_trainers())
         trained_experts = {expert for trainer in trainers for expert in trainer.experts}
         entry = build_commit(state, reports, trained_experts)
         rounds_before = state.num_rounds
@@ -448,8 +460,9 @@ class Coordinator:
         return self.scheduler.plan
 
     def admitted_trainers(self) -> list[PeerRecord]:
-        """Returns the trainers that are present or left recently, excluding revoked trainers."""
-        trainers = [record for record in self.peers.values() if record.role is Role.TRAINER]
+        """Returns the trainers that are present or left recently, but no guests or revoked ones."""
+        records = self.membership.without_guests(self.peers.values())
+        trainers = [record for record in records if record.role is Role.TRAINER]
         return [trainer for trainer in trainers if trainer.peer not in self.state.revoked]
 
     def waits_for(self, now: float) -> str:

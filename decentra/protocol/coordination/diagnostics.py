@@ -22,6 +22,10 @@ MIN_JUDGED_DELTAS = 8
 NUM_RECENT_DELTAS = 32  # the number of deltas per trainer in `ClippingHistory`
 NUM_TIMED_ROUNDS = 8
 STALL_FACTOR = 10  # A round is stalled if it takes this many times longer than all recent rounds.
+NO_MEMBER = (
+    "only guests are training, and rounds need a member to check them against. To make a guest "
+    "whom you know a member: decentra promote RUN_DIR NAME"
+)
 LOST_WEIGHTS = (
     "the host is missing the newest weights and is waiting to download them from a peer; "
     "'decentra host --take-over' can continue the run from any peer's folder"
@@ -82,7 +86,8 @@ class RoundTimer:
         age_s = now - self.round_started_at
         if state.is_over or not state.num_commits or age_s < NOTABLE_WAIT_S:
             return False
-        if progress.is_held_up or recovery.lost_since or not recovery.membership.active_trainers():
+        trainers = recovery.membership.without_guests(recovery.membership.active_trainers())
+        if progress.is_held_up or recovery.lost_since or not trainers:
             return True
         return age_s > STALL_FACTOR * max(self._durations_s, default=math.inf)
 
@@ -123,6 +128,8 @@ def describe_wait(recovery: Recovery, progress: ClockView, round_age_s: float) -
         return f"waiting for {list_peers(trainer.peer for trainer in trainers)} to get the weights"
     if unfinished and not membership.active_trainers():
         return "no peer is training"
+    if state.judges_guests and not membership.without_guests(membership.active_trainers()):
+        return NO_MEMBER
     if not unfinished:
         return "all peers have finished their steps"
     age = f"; the newest round was {round_age_s:.0f} s ago" if state.num_commits else ""

@@ -8,9 +8,9 @@ Shutdown has two phases, and each begins with an entry in the run log:
 
 The first phase has no fixed timeout. A synchronous run waits for all connected trainers. An
 asynchronous run waits for the faster half of its trainers, and then gives the others a grace
-period, once for the deltas and once for the losses. The organiser can skip these waits by running
-`decentra stop` again. The run also waits until the host has the final weights. A `stop` command
-during that wait ends the run immediately.
+period, once for the deltas and once for the losses. It never waits for a guest. The organiser can
+skip these waits by running `decentra stop` again. The run also waits until the host has the final
+weights. A `stop` command during that wait ends the run immediately.
 
 This module performs no I/O.
 """
@@ -108,9 +108,8 @@ class Ending(ABC):
         if wait is None or state.stop_reason is None:
             return None
         awaited = self.awaited(now)
-        trainers = [
-            trainer for trainer in self.membership.present_trainers() if trainer.has_weights
-        ]
+        present = self.membership.without_guests(self.membership.present_trainers())
+        trainers = [trainer for trainer in present if trainer.has_weights]
         wait.num_trainers = max(wait.num_trainers, len(trainers))
         if 0 < 2 * len(awaited) <= wait.num_trainers:
             wait.half_finished_at = min(wait.half_finished_at, now)
@@ -126,7 +125,7 @@ class Ending(ABC):
         wait = self._wait
         if wait is None or wait.is_interrupted:
             return []
-        return self._find_awaited(wait, now)
+        return self.membership.without_guests(self._find_awaited(wait, now))
 
     def add_to_view(self, progress: ClockView, now: float) -> ClockView:
         """Returns `progress` with a description of what a stopping run is waiting for."""

@@ -58,7 +58,9 @@ class ExpertPlacer:
         manifest = state.manifest
         if state.is_stopping or manifest.placement.has_fixed_shares or manifest.is_sync:
             return []
-        trainers = [record for record in self.membership.present_trainers() if not record.is_done]
+        # A guest's work on an expert counts only beside a member's, so it covers nothing.
+        present = self.membership.without_guests(self.membership.present_trainers())
+        trainers = [record for record in present if not record.is_done]
         orphans = self._orphans(trainers)
         self.orphaned_since = {expert: self.orphaned_since.get(expert, now) for expert in orphans}
         due_experts = set()
@@ -166,7 +168,12 @@ class ExpertPlacer:
         is_kept = has_adopted or placement.is_placed(len(current), num_requested, groups)
         if is_kept and placement.can_hold(len(current), hello.max_held_experts):
             return current
-        held_experts = self._held_experts(now)
+        state = self.membership.state
+        held_experts = {
+            peer: experts
+            for peer, experts in self._held_experts(now).items()
+            if state.is_guest(hello.peer) or not state.is_guest(peer)
+        }
         return placement.place(
             hello.peer, num_requested, groups, held_experts, hello.max_held_experts
         )

@@ -10,6 +10,7 @@ This module performs no I/O.
 
 import heapq
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from decentra.ids import Digest, FragmentId, PeerId
@@ -93,11 +94,16 @@ class Membership:
         trainers = self.present_trainers()
         return [trainer for trainer in trainers if trainer.has_weights and not trainer.is_idle]
 
+    def without_guests(self, records: Iterable[PeerRecord]) -> list[PeerRecord]:
+        """Returns the records of the peers whose reports may steer the run."""
+        return [record for record in records if not self.state.is_guest(record.peer)]
+
     def expect_recent_members(self) -> None:
         """Creates records for the host and the most recent contributors at host startup."""
 
-        def recency(member: log.Member) -> tuple[bool, int]:
-            return member.peer == self.state.host, member.contributed
+        def recency(member: log.Member) -> tuple[bool, bool, int]:
+            is_host = member.peer == self.state.host
+            return is_host, not self.state.is_guest(member.peer), member.contributed
 
         num_recent = max(MAX_ABSENT, self.state.manifest.admission.max_peers + 1)
         recent = heapq.nlargest(num_recent, self.state.members.values(), key=recency)
@@ -116,7 +122,7 @@ class Membership:
                 self._put(record)
             case log.Placed():
                 self._put(self._get_record(entry.peer))
-            case log.Stopping():
+            case log.Stopping() | log.MembersInvited() | log.Promoted() | log.Allowed():
                 self.version += 1
             case log.Rollback():
                 for record in list(self.peers.values()):

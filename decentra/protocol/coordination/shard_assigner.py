@@ -12,7 +12,7 @@ is leased to one trainer, its *reader*, which periodically reports its read offs
   immediately.
 - Expired (*abandoned*) shards are reassigned before new shards, and resume from their last offset.
 - Assignments are rate-limited per reader, so false offsets cannot flood the log or quickly exhaust
-  a large dataset.
+  a large dataset. Guests have a separate sequence of shards (see `ShardTable`).
 
 There is no barrier between epochs: the next one begins as soon as all shards are assigned. If the
 run switches datasets, assignment restarts from shard 0 and stale reports are ignored.
@@ -26,6 +26,7 @@ This module performs no I/O.
 from dataclasses import dataclass, field, replace
 
 from decentra.config import DatasetSpec
+from decentra.config.dataset import FIRST_GUEST_SHARD
 from decentra.ids import PeerId
 from decentra.protocol import log, timing
 from decentra.protocol.coordination.membership import Membership
@@ -143,9 +144,14 @@ class ShardAssigner:
             return None
         num_unread_shards = 0.0
         for shard in self.state.shards.unfinished.values():
-            num_unread = len(unread_rows(dataset, self._newest(shard)))
-            num_unread_shards += num_unread / len(dataset.shard_range(shard.number))
-        return max(0.0, self.state.shards.num_dealt - num_unread_shards) / dataset.num_shards
+            if not shard.is_for_guests:
+                num_unread = len(unread_rows(dataset, self._newest(shard)))
+                num_unread_shards += num_unread / len(dataset.shard_range(shard.number))
+        num_passes = max(0.0, self.state.shards.num_dealt - num_unread_shards) / dataset.num_shards
+        # The guests' positions may be false, so their reading is inferred from accepted tokens.
+        tokens = {peer: member.num_tokens for peer, member in self.state.members.items()}
+        guest_tokens = sum(tokens[peer] for peer in self.state.guests_among(tokens))
+        return num_passes * (1 + guest_tokens / max(1, sum(tokens.values()) - guest_tokens))
 
     @property
     def _dataset(self) -> DatasetSpec:
@@ -176,11 +182,13 @@ class ShardAssigner:
         return [self._newest(shard) for shard in shards if shard.reader == peer]
 
     def _choose(self, peer: PeerId, num_shards: int, now: float) -> list[DealtShard]:
+        is_guest = self.state.is_guest(peer)
         selected = []
         for _, shard in sorted(self.state.shards.unfinished.items()):
-            if shard.reader != peer and self._is_abandoned(shard, now):
+            is_eligible = shard.reader != peer and shard.is_for_guests == is_guest
+            if is_eligible and self._is_abandoned(shard, now):
                 selected.append(replace(self._newest(shard), reader=peer))
-        first_new = self.state.shards.num_dealt
+        first_new = self.state.shards.next_number(is_guest=is_guest)
         selected += [DealtShard(first_new + offset, peer) for offset in range(num_shards)]
         return selected[:num_shards]
 
@@ -191,12 +199,19 @@ class ShardAssigner:
         if reader is not None and self._is_present(shard.reader):
             return now >= reader.advanced_at + STALLED_S
         # Without this cap, peers that keep joining and leaving could grow the table indefinitely.
-        if len(table.unfinished) >= 2 * SHARDS_PER_READER * manifest.admission.max_peers:
+        is_for_guests = shard.is_for_guests
+        num_unfinished = sum(
+            each.is_for_guests == is_for_guests for each in table.unfinished.values()
+        )
+        if num_unfinished >= 2 * SHARDS_PER_READER * manifest.admission.max_peers:
             return True
         if reader is None:  # the reader may have continued while the service was down
             return now >= self.started_at + manifest.placement.adoption_timeout_s
-        num_shards = self._dataset.num_shards
-        is_pass_assigned = shard.number // num_shards < (table.num_dealt + 1) // num_shards
+        numbers = (shard.number, table.next_number(is_guest=is_for_guests) + 1)
+        own_pass, next_pass = (
+            each % FIRST_GUEST_SHARD // self._dataset.num_shards for each in numbers
+        )
+        is_pass_assigned = own_pass < next_pass
         return is_pass_assigned or now >= reader.reported_at + manifest.placement.adoption_timeout_s
 
     def _is_present(self, peer: PeerId) -> bool:

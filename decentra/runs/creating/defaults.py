@@ -25,6 +25,7 @@ from decentra.config.sections import (
     DEFAULT_LR_DECAY,
     DEFAULT_LR_FLOOR,
     DEFAULT_SYNC_ROUNDS,
+    MAX_PEERS,
     PRETRAINING_LR_DECAY,
     PRETRAINING_LR_FLOOR,
     bytes_per_s,
@@ -73,6 +74,10 @@ def remaining_settings(draft: Manifest) -> Settings:
     settings: dict[str, Any] = {"codec": {"name": delta_codec(draft)}}
     if draft.is_sync:
         settings["stop"] = {"rounds": DEFAULT_SYNC_ROUNDS}
+    if draft.admission.max_peers < (draft.stop.peers or 0):
+        settings["admission"] = {"max_peers": min(draft.stop.peers or 0, MAX_PEERS)}
+    if draft.dataset is not None and draft.outer.clipping and not draft.placement.has_fixed_shares:
+        settings["outer"] = {"judges_guests": True}
     if draft.kind is RunKind.RECIPE:
         settings["sft"] = TRAINER_ARGUMENTS
         settings["inner"] = {

@@ -9,7 +9,6 @@ never sparser than `topk512`.
 The inputs come from the manifest. This module performs no I/O.
 """
 
-from collections.abc import Mapping
 from typing import Final
 
 from decentra.config import CodecName, CodecSpec, Manifest
@@ -22,11 +21,9 @@ from decentra.devices.run_forecast import forecast_run
 from decentra.runs.creating import scaling
 from decentra.runtime.units import format_duration
 
-# The codecs for deltas, from the densest, each with the fewest peers that may use it. Together, a
-# round's deltas then have an eighth as many values as the model. With a quarter of that, the shared
-# weights fall far behind the peers' own, so the sparsest codec still suits a run that has shrunk to
-# two peers.
-MIN_PEERS_BY_CODEC: Final[Mapping[CodecName, int]] = frozendict(topk512=1, topk256=2, topk128=4)
+SPARSE_DELTAS: Final[tuple[CodecName, ...]] = ("topk512", "topk256", "topk128")
+# The deltas of few peers must be dense, or the shared weights fall far behind the peers' own.
+MIN_PEERS_FOR_SPARSER_DELTAS = 8
 SPARSE_UPDATES: Final = "topk512"
 DENSE_UPDATES: Final = "int2"
 MAX_SLOWDOWN = 1.02  # Rounds count as equally long up to this ratio.
@@ -73,8 +70,8 @@ def choose_codecs(manifest: Manifest, given: CodecSpec) -> Manifest:
 
 def _delta_choices(manifest: Manifest) -> tuple[CodecName, ...]:
     # If the peers' data differs, longer rounds lose less than sparser deltas.
-    num_peers = 1 if manifest.dataset is None else forecast.expected_peers(manifest)
-    return tuple(codec for codec, least in MIN_PEERS_BY_CODEC.items() if num_peers >= least)
+    is_crowd = forecast.expected_peers(manifest) >= MIN_PEERS_FOR_SPARSER_DELTAS
+    return SPARSE_DELTAS if is_crowd and not manifest.accepts_own_data else SPARSE_DELTAS[:1]
 
 
 def describe_faster_host(manifest: Manifest) -> str:

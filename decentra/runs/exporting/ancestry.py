@@ -17,8 +17,8 @@ from decentra.models.ancestry.folders import write_ancestry
 from decentra.models.ancestry.record import MAX_CONTRIBUTORS, Ancestry, Version
 from decentra.protocol import names, participation
 from decentra.protocol.run_state import RunState
-from decentra.runs.exporting.credit import Credit
-from decentra.runs.exporting.training_record import public_names, revoked_names
+from decentra.runs.exporting.credit import Credit, total_credit
+from decentra.runs.exporting.training_record import public_names
 
 
 def make_run_version(
@@ -58,7 +58,7 @@ def make_run_version(
         is_pretraining=manifest.is_pretraining,
         has_public_data=manifest.dataset is not None,
         contributors=tuple(map(public, contributors)),
-        revoked=tuple(map(public, sorted(revoked_names(state))[:MAX_CONTRIBUTORS])),
+        revoked=tuple(map(public, sorted(state.revoked_names())[:MAX_CONTRIBUTORS])),
         reset=tuple(public(name) for name in contributors if name in reset),
         joined_after={name: last for name, last in last_absent.items() if last in kept_rounds},
         is_complete=len(contributors) == len(first_rounds),
@@ -75,10 +75,8 @@ def _first_rounds(
     back.
     """
     number = state.find_round(weights)
-    if number is None and credit is not None:
-        return dict.fromkeys(credit, 1)
     if number is None:
-        return {member.name: 1 for member in state.members.values() if member.contributed}
+        return dict.fromkeys(total_credit(state) if credit is None else credit, 1)
     first_rounds = {}
     for name in state.participants:
         slices = enumerate(participation.merged_fractions(state, name)[:number], start=1)

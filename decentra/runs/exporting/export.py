@@ -253,7 +253,8 @@ async def _fetch_round(reader: RunReader, state: RunState, choice: RoundChoice) 
 
 def _trained_format(state: RunState) -> PromptFormat | None:
     """Returns the prompt format that most peers trained on, and warns if their formats differ."""
-    members = [member for member in state.members.values() if member.peer not in state.revoked]
+    peers = [peer for peer in state.members if not (peer in state.revoked or state.is_guest(peer))]
+    members = [state.members[peer] for peer in peers]
     formats = Counter(member.prompt_format for member in members if member.prompt_format)
     most_common = most_common_format(formats)
     kinds = sorted({prompt_format.kind for prompt_format in formats})

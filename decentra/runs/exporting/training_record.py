@@ -25,7 +25,12 @@ from decentra.protocol.results import losses_differ, set_label
 from decentra.protocol.run_state import RunState
 from decentra.protocol.stages import compute_usage
 from decentra.runs.coverage import MIN_COVERAGE
-from decentra.runs.exporting.credit import Credit
+from decentra.runs.exporting.credit import (
+    FIRST_FORMAT_WITH_CREDIT,
+    Credit,
+    rank_contributors,
+    total_credit,
+)
 from decentra.runs.losses import group_by_rows, merge_group
 from decentra.runs.result import (
     EARLIER_LEGEND,
@@ -38,7 +43,6 @@ from decentra.runs.result import (
 from decentra.runtime.units import format_number
 
 ASYNC_TITLES = ("peer", "held-out loss before", "after", "measured at round")
-FIRST_FORMAT_WITH_CREDIT = 13  # An earlier log has no counts from before its host was upgraded.
 FIRST_FORMAT_WITH_PSEUDONYMS = 14
 LOSSES = "Each peer measured the losses on its own held-out data."
 SHARED_ROWS = "Peers with the same held-out rows show the same losses."
@@ -102,7 +106,28 @@ def async_record(
         for record in previous:
             rows += _loss_rows(record, f" (round {record.round})")
             legends[PREVIOUS_LEGEND] = None
-    return TrainingRecord(num_rounds, [ASYNC_TITLES, *rows], " ".join(legends))
+    warning = _describe_own_data(state, evaluations, num_rounds)
+    return TrainingRecord(num_rounds, [ASYNC_TITLES, *rows], " ".join(legends), warning)
+
+
+def _describe_own_data(
+    state: RunState, evaluations: Sequence[PeerEvaluation], num_rounds: int
+) -> str:
+    """Returns a notice if peers may have trained on their own data instead of the dataset."""
+    if state.dataset is None:
+        return ""
+    names = {
+        record.name
+        for record in evaluations
+        if record.stats.num_rows is not None
+        and state.is_ancestor(record.branch, record.round, at_round=num_rounds)
+    }
+    sentences = []
+    if state.manifest.allow_own_data:  # the reports of guests and revoked peers are not recorded
+        sentences.append("Peers were allowed to train on their own data instead of the dataset.")
+    if names:
+        sentences.append(f"These peers trained on their own data: {', '.join(sorted(names))}.")
+    return " ".join(sentences)
 
 
 def with_previous_losses(
@@ -184,11 +209,15 @@ def _has_changed_data(state: RunState, first: PeerEvaluation, second: PeerEvalua
 def with_credit(record: TrainingRecord, state: RunState, credit: Credit | None) -> TrainingRecord:
     """Adds a column with each peer's tokens in the exported weights, and marks revoked peers.
 
+    If all peers read a public dataset, the record gets the run's leaderboard instead.
+
     Args:
         record: The record without credit.
         state: The run's state.
         credit: The result of `read_credit`. If it is None, the column is left out.
     """
+    if not state.manifest.accepts_own_data:
+        return _with_leaderboard(record, state, credit)
     unit = "inputs" if state.manifest.kind is RunKind.CUSTOM else "tokens"
     members = state.members.values()
     contributors = {each.name for each in members if each.contributed} if credit is None else credit
@@ -196,7 +225,7 @@ def with_credit(record: TrainingRecord, state: RunState, credit: Credit | None) 
     unlisted = sorted(set(contributors) - {cells[0] for cells in rows})
     rows += [(name, *["-"] * (len(titles) - 1)) for name in unlisted]
     notes = [record.note.rstrip()]
-    if revoked := sorted(revoked_names(state).intersection(contributors)):
+    if revoked := sorted(state.revoked_names().intersection(contributors)):
         notes.append(f"The organiser has revoked {', '.join(revoked)}.")
     if credit is None or state.manifest.format < FIRST_FORMAT_WITH_CREDIT:
         return replace(record, table=[titles, *rows], note=" ".join(notes))
@@ -212,17 +241,31 @@ def with_credit(record: TrainingRecord, state: RunState, credit: Credit | None) 
     return replace(record, table=table, note=" ".join(notes))
 
 
-def revoked_names(state: RunState) -> set[str]:
-    """Returns the names of the peers that the organiser has revoked."""
-    return {member.name for member in state.members.values() if member.peer in state.revoked}
+def _with_leaderboard(
+    record: TrainingRecord, state: RunState, credit: Credit | None
+) -> TrainingRecord:
+    note = "These are the accepted tokens of the rounds that led to these weights."
+    if credit is None:
+        credit = total_credit(state)
+        note = "These are the accepted tokens of the whole run, including any discarded rounds."
+    ranked = rank_contributors(state, credit)
+    if num_unlisted := sum(credit.values()) - sum(count for _, count in ranked):
+        note += f" Another {num_unlisted:,} tokens are from peers that are no longer listed."
+    return replace(record, contributors=ranked, contributors_note=note)
 
 
 def public_names(state: RunState) -> dict[str, str]:
-    """Returns a pseudonym for each name that may be a login or host name.
+    """Returns a pseudonym for each name that a model's folder must not publish.
 
-    In runs of earlier formats, a peer without a name used one of those. The log does not say which
-    peers did, so only names that the organiser invited as participants are kept.
+    If all peers read a public dataset, these are the revoked peers. They have no data in the model,
+    so naming them would only accuse them.
+
+    In runs of earlier formats, a peer without a name used its login or host name. The log does not
+    say which peers did, so only names that the organiser invited as participants are kept.
     """
+    if not state.manifest.accepts_own_data:
+        revoked = [member for member in state.members.values() if member.peer in state.revoked]
+        return {member.name: pseudonym(member.peer) for member in revoked}
     if state.manifest.format >= FIRST_FORMAT_WITH_PSEUDONYMS:
         return {}
     invited = {
@@ -237,7 +280,7 @@ def public_names(state: RunState) -> dict[str, str]:
 def with_public_names(record: TrainingRecord, state: RunState) -> TrainingRecord:
     """Replaces the names that may be login or host names with pseudonyms."""
     public = public_names(state)
-    if not public:
+    if not public or state.manifest.format >= FIRST_FORMAT_WITH_PSEUDONYMS:
         return record
     name_pattern = "|".join(map(re.escape, sorted(public, key=len, reverse=True)))
 

@@ -1,5 +1,7 @@
 """`decentra invite` and `decentra host` with a real host: who is awaited, and who may read."""
 
+import re
+import shlex
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -88,6 +90,27 @@ def test_an_open_run_prints_an_invite_for_everyone(tmp_path: Path) -> None:
         assert parse_invite(decentra("show", run.root).out).encode() == invite
         assert parse_invite(cluster.run("invite", run.root, "cleo")["invite"]).token
         decentra("revoke", run.root, invite).refused(USAGE, "open run")
+
+
+def test_revoking_a_shared_invite_asks_before_it_removes_peers(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        run = cluster.init()
+        _, invite = start_host(cluster, run, "--uses", "20")
+        start_storage(cluster, run, invite, "ada")
+
+        def absence() -> str:
+            return cluster.peers_by_name(str(run.root))["ada"]["absence"]
+
+        asked = decentra("revoke", run.root, invite)
+        asked.refused(USAGE, "nothing has changed", "--yes")
+        assert "1 peer that joined with it: ada" in asked.err
+        (suggested,) = re.findall(r"^    decentra (.+)", asked.err, re.MULTILINE)
+        assert "stay: ada" in decentra(*shlex.split(suggested)).out
+        assert "stay: ada" in decentra("invite", run.root, "--close", invite).out
+        assert absence() != "revoked"
+        cluster.run("revoke", run.root, invite, "--yes")
+        assert absence() == "revoked"
+        decentra("admission", run.root).refused(USAGE, "--close or --open")
 
 
 def test_the_page_listens_on_loopback_unless_its_own_option_says_otherwise(tmp_path: Path) -> None:

@@ -1,141 +1,103 @@
 """The host's web page, over a real socket, and in a real browser if one is installed."""
 
 import asyncio
-import copy
+import functools
 import json
 import os
 import shutil
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, closing
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPMessage
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 
 from decentra.host.interfaces import local_address
+from decentra.host.stage_plan import StageRequest, plan_stage
 from decentra.monitoring.page import serve_page
+from decentra.protocol import log
+from decentra.protocol.evaluation import TrainingStats
 from decentra.runtime.transport.reachability import Scope, get_scope
+from tests.support.guest_runs import PUBLIC_RUN, GuestRun
 
 CHROMIUM = (
     shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 )
-BROWSER_TIMEOUT_MS = 60_000
-PHONE_WIDTH = 360
-INVITE = "decentra2_abc"
-PEER = {
-    "peer": "12D3KooW",
-    "name": "anna <b>",
-    "role": "trainer",
-    "is_live": True,
-    "absence": "",
-    "coverage": 0.95,
-    "state": "training",
-    "route": "through host",
-    "num_steps": 1204,
-    "tokens_per_s": 812.0,
-    "sent_bytes": 12_400_000,
-    "received_bytes": 500,
-    "max_up": 625_000.0,
-    "experts": [0],
-    "num_rows": 236,
-    "num_held_out_rows": 14,
-    "metrics": {"loss": 1.913, "reward": 0.125},
-    "position": 9,
-    "addresses": ["/ip4/203.0.113.7/tcp/7420"],
-}
-STATUS: dict[str, Any] = {
-    "name": "my-run",
-    "headline": "1 peer is training. 96 rounds done.",
-    "progress": 0.25,
-    "time_left_s": 600.0,
-    "mixed_bits": "",
-    "left_out_warning": "",
-    "round_length": "",
-    "coverage_warnings": [],
-    "stages": [],
-    "kept_rounds": [],
-    "few_rounds": "",
-    "result": {
-        "choice": "The result is round 27 of 80.",
-        "peers": [
-            {
-                "name": "ben",
-                "initial_loss": 2,
-                "loss": 1.577,
-                "coverage": 1,
-                "forgetting": 0,
-                "earlier_sets": [],
-                "previous": [],
-            }
-        ],
-        "warning": "",
-    },
-    "mode": "sync",
-    "traffic": "A relay carries traffic for 1 peer.",
-    "is_over": False,
-    "peers": [PEER],
-    "shares": [{"peer": "12D3KooW", "name": "anna <b>", "experts": [0], "is_live": True}],
-    "experts_without_owner": [1],
-    "tokens_per_expert": [5, 0],
-    "num_rounds": 96,
-    "held_out_loss": 1.5,
-    "initial_held_out_loss": 2.5,
-    "forgetting": 0.04,
-    "loss_unit": "nats per token",
-    "count_unit": "tokens",
-    "warnings": {
-        "divergence": "The training seems to have diverged.",
-        "clipping": "Recent deltas were clipped.",
-    },
-    "num_live": 1,
-    "num_participating": 1,
-    "num_tokens": 5,
-    "num_merged_tokens": 5,
-    "waits_for": "peers are training; the newest round was 3 s ago",
-}
+BROWSER_TIMEOUT_MS = 30_000
+PHONE = {"width": 360, "height": 700}
+LAPTOP = {"width": 1280, "height": 720}
+PERSONAL_INVITE = "decentra2_" + "p" * 400
+PUBLIC_INVITE = "decentra2_" + "lcQgnseRRxPIDCP7xl9A" * 20
+MARKUP_NAME = "&lt;i&gt; [x](y) __anna__"
+LONG_NAME = "W" * 60
+DESCRIPTION = "A small model of <b>our town</b>, trained by everyone who has a GPU to spare."
 CURVES = {
-    "held_out_loss": {"anna <b>": [(0, 2.5), (40, 1.4), (96, 1.5)]},
-    "loss": {"anna <b>": [(step, 2.0 - step / 2000) for step in range(1000)]},
-    "reward": {"anna <b>": [(0, 0.0)]},
+    "held_out_loss": {
+        "anna": [(step, 1.5 + 4 / (1 + step / 6)) for step in (*range(0, 41, 2), *range(52, 80))],
+        "ben": [(1, 4.9)],
+    },
+    "loss": {
+        "anna": [(step / 12.5, 2.0 - step / 2000) for step in range(1000)],
+        "ben": [(0, 2.1), (80, 1.6)],
+    },
+    "reward": {"anna": [(0, 0.0)]},
 }
+
+
+def town(num_past_guests: int = 30) -> GuestRun:
+    """Returns a run with a rollback and a second stage, whose peers are honest and otherwise."""
+    run = GuestRun("anna", "ben", rules=PUBLIC_RUN.model_copy(update={"description": DESCRIPTION}))
+    past = {f"guest {number}": 900 * (number + 1) for number in range(num_past_guests)}
+    for name in past:
+        run.join(name, connects=False)
+    present = {"anna": 90_000, "ben": 70_000, MARKUP_NAME: 60_000, LONG_NAME: 30_000}
+    for name in (MARKUP_NAME, LONG_NAME, "mallory", "sloppy"):
+        run.join(name)
+    run.report("sloppy", state="visit my shop")
+    run.close_round(past | present | {"mallory": 10**9})
+    run.revoke("mallory")
+    while run.state.num_rounds < 80:
+        run.close_round(present | {"sloppy": 0}, clipped=("ben",))
+        if run.state.num_rounds == 50:
+            run.roll_back(40)
+        if run.state.num_rounds == 65:
+            stage = plan_stage(run.state, StageRequest(learning_rate=5e-4), 1e-3)
+            run.command(log.Staged(stage.encode(), b"signature"))
+    run.report("anna", loss=1.913, stats=TrainingStats(logged=(("reward", 0.125),)))
+    return run
+
+
+shared_town = functools.cache(town)
 
 
 @dataclass(frozen=True)
 class HttpResponse:
     status: int
     headers: HTTPMessage
-    body: bytes  # the first 100 kB
+    body: bytes
 
 
 def serve(
-    status: dict[str, Any] = STATUS, public_host: str = "127.0.0.1"
+    run: GuestRun | None = None, public_host: str = "127.0.0.1"
 ) -> AbstractAsyncContextManager[str]:
-    async def get_status() -> Any:
-        return status
-
-    return serve_page(
-        get_status,
-        lambda: CURVES,
-        "secret",
-        "127.0.0.1",
-        public_host,
-        organiser_secret="organiser",
-        get_invite=lambda: INVITE,
-    )
+    source = (run or shared_town()).page_source(CURVES, PUBLIC_INVITE, PERSONAL_INVITE)
+    return serve_page(source, "secret", "organiser", "127.0.0.1", public_host)
 
 
-def fetch(path: str) -> HttpResponse:
+def fetch(path: str, run: GuestRun | None = None) -> HttpResponse:
     """Starts a page, and requests one path from it."""
 
     def request(port: int | None) -> HttpResponse:
         with closing(HTTPConnection("127.0.0.1", port, timeout=20)) as connection:
             connection.request("GET", path)
             response = connection.getresponse()
-            return HttpResponse(response.status, response.headers, response.read1(100_000))
+            return HttpResponse(response.status, response.headers, response.read())
 
     async def scenario() -> HttpResponse:
-        async with serve() as url:
+        async with serve(run) as url:
             assert urlsplit(url).path == "/secret/"
             return await asyncio.to_thread(request, urlsplit(url).port)
 
@@ -150,29 +112,51 @@ def test_the_page_has_security_headers() -> None:
     assert response.headers["referrer-policy"] == "no-referrer", "the URL holds a secret"
 
 
-def test_browsers_get_no_peer_ids_and_no_addresses() -> None:
-    run = json.loads(fetch("/secret/events").body.removeprefix(b"data: "))
-    assert run.pop("shares").startswith("Owners of experts: anna <b> 0.")
-    assert run["time_left"] == "25%, 10 min left"
-    assert "12D3KooW" not in json.dumps(run)
-    assert PEER.keys() - run["peers"][0] == {"peer", "position", "addresses"}
+@pytest.mark.parametrize("path", ["run", "leaderboard", "curves", "details", "invite"])
+def test_the_public_json_accuses_nobody_and_has_no_secret(path: str) -> None:
+    text = fetch(f"/secret/{path}").body.decode()
+    accusations = ("mallory", "sloppy", "clipped", "disagrees", "revoked", "probation")
+    for word in (*accusations, "my shop", "12D3KooW", PERSONAL_INVITE):
+        assert word not in text
 
 
-def test_curves_are_downsampled_and_keep_their_newest_point() -> None:
-    curve = json.loads(fetch("/secret/curves").body)["loss"]["anna <b>"]
+def test_the_organiser_sees_what_the_public_does_not() -> None:
+    details = json.loads(fetch("/organiser/details").body)
+    standings = {peer["name"]: peer["standing"] for peer in details["peers"]}
+    assert (standings["mallory"], standings["sloppy"]) == ("revoked", "guest: disagrees")
+    assert "clipped: ben" in details["warning"]
+    assert "12D3KooW" not in json.dumps(details)
+
+
+def test_the_summary_does_not_grow_with_past_guests() -> None:
+    crowded = town(num_past_guests=1000)
+    summary = fetch("/secret/run", crowded).body
+    assert json.loads(summary)["num_contributors"] == 1004
+    assert len(summary) < 1.1 * len(fetch("/secret/run").body)
+
+
+def test_curves_are_downsampled_and_keep_their_ends() -> None:
+    curves = json.loads(fetch("/secret/curves").body)
+    curve = curves["loss"]["anna"]
     assert len(curve) <= 300
-    assert curve[-1] == [999, pytest.approx(1.5005)]
+    assert [curve[0], curve[-1]] == [[0, 2.0], [79.92, pytest.approx(1.5005)]]
+    (shared,) = curves["held_out_loss"].values()
+    assert shared[:2] == [[0, 5.5], [1, 4.9]]
 
 
 def test_prometheus_can_scrape_the_page() -> None:
-    sample = b'decentra_peer_steps_total{peer="anna <b>",peer_id='
-    assert sample in fetch("/secret/metrics").body
+    sample = b'decentra_peer_steps_total{peer="anna",peer_id='
+    assert sample in fetch("/organiser/metrics").body
+    assert fetch("/secret/metrics").status == 404
+    without_guests = GuestRun()
+    without_guests.join("anna")
+    assert sample in fetch("/secret/metrics", without_guests).body
 
 
 def test_only_the_organiser_sees_the_invite() -> None:
     assert json.loads(fetch("/secret/invite").body) == {"invite": "", "picture": ""}
     for_organiser = json.loads(fetch("/organiser/invite").body)
-    assert for_organiser["invite"] == INVITE
+    assert for_organiser["invite"] == PERSONAL_INVITE
     assert for_organiser["picture"].startswith("data:image/svg+xml")
 
 
@@ -208,53 +192,82 @@ def test_two_pages_on_one_machine_take_different_ports() -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium: apt install chromium")
-def test_a_phone_draws_the_page_and_follows_the_run() -> None:
+def browse(
+    run: GuestRun, secret: str, viewport: dict[str, int], check: Callable[[Any], Awaitable[None]]
+) -> None:
+    """Opens the page in Chromium. With DECENTRA_SCREENSHOTS=FOLDER, it saves a picture there."""
+    if CHROMIUM is None:
+        pytest.skip("needs Chromium: apt install chromium")
     playwright_api = pytest.importorskip("playwright.async_api")
-    status = copy.deepcopy(STATUS)
-
-    async def check_tab(tab: Any) -> None:
-        await tab.get_by_text(STATUS["headline"]).wait_for()
-        await tab.get_by_role("progressbar", name="25%, 10 min left").wait_for()
-        await tab.get_by_text(STATUS["warnings"]["clipping"]).wait_for()
-        await tab.get_by_text("should be online together").wait_for()
-        await tab.get_by_text(STATUS["traffic"]).wait_for()
-        await tab.get_by_text(STATUS["result"]["choice"]).wait_for()
-        await tab.get_by_role("cell", name="1.577").wait_for()
-        await tab.get_by_role("cell", name=PEER["route"]).wait_for()
-        await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML
-        for title in ("Held-out loss", "Training loss", "reward"):
-            await tab.get_by_role("img", name=title).locator("circle").first.wait_for()
-        await tab.get_by_role("alert").get_by_text(STATUS["warnings"]["divergence"]).wait_for()
-        await tab.get_by_role("heading", name="Held-out loss nats per token").wait_for()
-        await tab.get_by_role("cell", name="0.125", exact=True).wait_for()
-        await tab.get_by_role("cell", name="95%", exact=True).wait_for()
-
-        status["peers"][0] |= {"is_live": False, "absence": "away"}
-        await tab.get_by_role("cell", name="offline", exact=True).wait_for()
-        status["peers"][0]["is_live"] = True
-        await tab.get_by_role("cell", name="training", exact=True).wait_for()
-        assert await tab.evaluate("document.documentElement.scrollWidth") <= PHONE_WIDTH
-
-        join_heading = tab.get_by_role("heading", name="Join")
-        await join_heading.wait_for()
-        status["is_over"] = True
-        await join_heading.wait_for(state="hidden")
 
     async def scenario() -> None:
-        async with serve(status) as url, playwright_api.async_playwright() as playwright:
+        async with serve(run) as url, playwright_api.async_playwright() as playwright:
             chromium = playwright.chromium
             browser = await chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
-            tab = await browser.new_page(viewport={"width": PHONE_WIDTH, "height": 700})
+            tab = await browser.new_page(viewport=viewport, permissions=["clipboard-read"])
             tab.set_default_timeout(BROWSER_TIMEOUT_MS)
-            console_messages: list[str] = []
-            tab.on("console", lambda message: console_messages.append(message.text))
-            await tab.goto(url)
-            await check_tab(tab)
-            assert console_messages == []
-            screenshot_file = os.environ.get("DECENTRA_SCREENSHOT")
-            if screenshot_file:
-                await tab.screenshot(path=screenshot_file, full_page=True)
+            problems: list[object] = []
+            tab.on("console", lambda message: problems.append(message.text))
+            tab.on("pageerror", lambda error: problems.append(error))
+            await tab.goto(url.replace("/secret/", f"/{secret}/"))
+            await tab.get_by_role("img", name="Held-out loss").wait_for()
+            assert await tab.evaluate("document.documentElement.scrollWidth") <= viewport["width"]
+            if folder := os.environ.get("DECENTRA_SCREENSHOTS"):
+                path = Path(folder, f"{secret}-{viewport['width']}.png")
+                await tab.screenshot(path=path, full_page=True)
+            await check(tab)
+            assert problems == []
             await browser.close()
 
     asyncio.run(scenario())
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("viewport", [PHONE, LAPTOP], ids=["phone", "laptop"])
+def test_a_volunteer_learns_about_the_run_and_finds_their_name(viewport: dict[str, int]) -> None:
+    async def check(tab: Any) -> None:
+        text = await tab.locator("body").inner_text()
+        for expected in (DESCRIPTION, "110M parameters", "https://example.org/", "GiB or more"):
+            assert expected in text
+        assert "For the organiser" not in text
+        assert await tab.locator("#main-chart .mark text").all_text_contents() == [
+            "stage 2",
+            "rolled back",
+        ]
+        await tab.get_by_role("button", name="Copy").click()
+        command = await tab.evaluate("navigator.clipboard.readText()")
+        assert command == f"decentra join {PUBLIC_INVITE} --name YOUR_NAME"
+
+        rows = tab.locator("#leaderboard tr")
+        assert await rows.count() == 11
+        assert MARKUP_NAME in await rows.nth(3).inner_text()
+        assert "4,800,000" in await rows.nth(3).inner_text()
+        await tab.get_by_role("searchbox").fill("GUEST 0")
+        await tab.get_by_role("row", name="34 guest 0 900").wait_for()
+        assert await rows.count() == 2
+        await tab.get_by_text("More curves").click()
+        for title in ("Training loss", "reward"):
+            await tab.get_by_role("img", name=title).locator("circle").first.wait_for()
+        assert await tab.evaluate("document.documentElement.scrollWidth") <= viewport["width"]
+
+    browse(shared_town(), "secret", viewport, check)
+
+
+@pytest.mark.slow
+def test_the_organisers_page_fits_a_laptop_and_follows_the_run() -> None:
+    run = town()
+
+    async def check(tab: Any) -> None:
+        await tab.get_by_role("alert").get_by_text("clipped: ben").wait_for()
+        await tab.get_by_role("cell", name="guest: disagrees").wait_for()
+        await tab.get_by_role("cell", name="0.125", exact=True).wait_for()
+        widths = "tables => tables.map(table => table.scrollWidth - table.clientWidth)"
+        assert not any(await tab.locator(".scroll").evaluate_all(widths))
+
+        run.command(log.AdmissionChanged(is_closed=True))
+        await tab.get_by_text("closed to new volunteers").wait_for()
+        assert await tab.locator("#command").inner_text() == "decentra join INVITE --name YOUR_NAME"
+        run.command(log.Ended("enough"))
+        await tab.get_by_role("heading", name="Get the model").wait_for()
+
+    browse(run, "organiser", LAPTOP, check)

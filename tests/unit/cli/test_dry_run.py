@@ -53,7 +53,7 @@ def test_a_model_of_any_size_is_planned(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("host_up", ["10mbit", "1gbit"])
-@pytest.mark.parametrize("num_peers", [1, 3, 20, 64])
+@pytest.mark.parametrize("num_peers", [1, 3, 20, 100])
 @pytest.mark.parametrize("config", [{}, MEDIUM], ids=["default", "medium"])
 def test_a_default_plan_has_no_problem(
     config: dict[str, int], num_peers: int, host_up: str, tmp_path: Path

@@ -62,7 +62,7 @@ def test_the_help_fits_one_screen(arguments: str) -> None:
     assert result.code == 0
     assert result.err == ""
     lines = result.out.splitlines()
-    assert len(lines) <= 45
+    assert len(lines) <= 47
     assert max(map(len, lines)) <= 80
     assert "..." not in "\n".join(lines[1:]), "a line below the usage line is truncated"
 
@@ -114,7 +114,7 @@ def test_the_documented_commands_exist() -> None:
     assert for_peers | for_organisers <= COMMANDS.keys()
     for name in ("upcycle", "merge", "slice", "route"):
         assert f"model {name}" in COMMANDS
-    assert len(root_command().commands) <= 26
+    assert len(root_command().commands) <= 28
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if "Example:" in COMMANDS[name].help])

@@ -9,7 +9,7 @@ from decentra.ids import PeerId
 from decentra.monitoring.evaluation_log import MAX_POINTS_PER_PEER
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
 from decentra.monitoring.metrics import MAX_SHOWN_METRICS, run_curves, to_csv
-from decentra.monitoring.page_data import public_status
+from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.prometheus import format_metrics
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.loss_trend import LossRise
@@ -46,7 +46,7 @@ def test_all_screens_have_the_same_figures_and_the_same_warning(run: EvaluatingR
     run.report("fred", 12, 0.99, loss_rise=LossRise(0.88, 10, 2.3))
     status = run.status()
     assert "fred from 0.88 to 2.3" in status["divergence"]
-    assert public_status(status)["warning"] == status["divergence"]
+    assert organiser_details(status)["warning"] == status["divergence"]
     for screen in (rendered(status, width=400), run.history()):
         assert status["divergence"] in screen
         assert status["evaluation"] in screen
@@ -59,7 +59,7 @@ def test_a_rise_is_recorded_at_once_and_outlasts_the_host(run: EvaluatingRun) ->
     run.report("fred", 0, None, loss_rise=LossRise(0.4, 5, 2.3))
     run.log = run.open_log()
     assert "fred from 0.4 to 2.3" in run.history()
-    assert "fred from 0.4 to 2.3" in public_status(run.status())["warning"]
+    assert "fred from 0.4 to 2.3" in organiser_details(run.status())["warning"]
     run.report("fred", 0, None)
     assert not run.status()["divergence"]
 
@@ -144,7 +144,12 @@ def test_a_logged_metric_is_in_every_view_even_if_the_loss_stays(run: Evaluating
         run.advance_to(num_rounds)
         run.report("fred", 0, None, 0.0, logged=(("rewards/mean", reward), ("loss", 9.0)))
     status = run.status()
-    views = [rendered(status), str(public_status(status)), format_metrics(status), run.history()]
+    views = [
+        rendered(status),
+        str(organiser_details(status)),
+        format_metrics(status),
+        run.history(),
+    ]
     for view in (*views, to_csv(run.log.read())):
         assert "rewards/mean" in view
         assert "0.875" in view

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from decentra.config import Manifest, RunKind
-from decentra.monitoring.page_data import public_status
+from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol import log
@@ -57,7 +57,7 @@ def test_every_screen_names_the_peer_whose_loss_has_risen(tmp_path: Path) -> Non
     warning = warning_of(run)
     assert warning.startswith(f"{NOT_IMPROVED} gus (loss 4.500 to 8.600). ")
     assert warning in rendered(run.status(), width=600)
-    assert warning == public_status(run.status())["warning"]
+    assert warning == organiser_details(run.status())["warning"]
     assert not model_warning(run.log.read(), run.coordinator.state, 5), "too early to tell"
 
 
@@ -127,4 +127,4 @@ def test_a_synchronous_run_reports_it_while_training_and_once_at_its_end() -> No
     status = status_of(coordinator)
     assert status["warnings"]["no_improvement"].startswith(f"{NOT_IMPROVED} anna.")
     assert rendered(status, width=600).count(NOT_IMPROVED) == 1
-    assert str(public_status(status)).count(NOT_IMPROVED) == 1
+    assert str(organiser_details(status)).count(NOT_IMPROVED) == 1

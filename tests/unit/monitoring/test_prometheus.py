@@ -12,7 +12,7 @@ DASHBOARD = Path(__file__).parents[3] / "deploy/grafana.json"
 def scrape() -> str:
     """Returns the metrics of a run with one peer, before any loss is known."""
     peer: dict[str, Any] = {metric.key: 1 for metric in PEER_METRICS}
-    peer.update(metrics={}, name='a"b', peer="12D3KooWabcdefgh")
+    peer.update(metrics={}, absence="", name='a"b', peer="12D3KooWabcdefgh")
     status: Any = {metric.key: 2 for metric in RUN_METRICS}
     status.update(name="my-run", held_out_loss=None, peers=[peer], warnings={})
     return format_metrics(status)

@@ -8,7 +8,7 @@ import pytest
 
 from decentra.config import Manifest, ModelSpec
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.monitoring.page_data import public_status
+from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.plot import plot_curves
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
@@ -138,7 +138,7 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
         {"peer": "ben", "name": "ben", "experts": list(range(8, 16)), "is_live": False},
     ]
     text = rendered(status, with_modules=True)
-    assert public_status(status)["shares"] in text
+    assert organiser_details(status)["shares"] in text
     assert "Owners of experts: anna 0-7; ben 8-15." in text
     assert "Experts without an owner keep the base model's weights: 16-31." in text
     assert "ben (offline)" in text

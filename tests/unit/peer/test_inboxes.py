@@ -52,6 +52,15 @@ def test_damaged_deltas_alone_give_no_update(tmp_path: Path) -> None:
     assert merged(tmp_path, "fp32", b"junk", b"junk") == MergeResult([ANNA, BEN])
 
 
+def test_a_guests_delta_only_accompanies_a_members() -> None:
+    inbox = DeltaQueue(manifest(), start=1)
+    inbox.guests = {BEN: True}
+    inbox.add(BEN, received(b"packet"))
+    assert not inbox.select([ANNA], now=1000.0)
+    inbox.add(ANNA, received(b"packet", 1000.0))
+    assert list(inbox.select([ANNA], now=1000.0)) == [ANNA, BEN]
+
+
 def test_a_sender_causes_one_round_in_each_interval() -> None:
     inbox = DeltaQueue(manifest(min_interval_s=10), start=1)
     num_rounds = 0

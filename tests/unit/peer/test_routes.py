@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from decentra.ids import FragmentId, PeerId
-from decentra.monitoring.page_data import public_status
+from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.peer.network.routes import classify_route
@@ -54,7 +54,7 @@ def test_the_terminal_and_the_page_say_who_carries_the_traffic() -> None:
         peer_view(GONE, Route.DIRECT),
     )
     traffic = "A relay carries traffic for 1 peer."
-    for shown in (status, public_status(status)):
+    for shown in (status, organiser_details(status)):
         routes = {peer["name"]: peer["route"] for peer in shown["peers"]}
         assert routes == {HOST: None, ANNA: "relayed", BEN: "through host", GONE: None}
         assert shown["traffic"] == traffic

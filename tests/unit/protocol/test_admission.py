@@ -55,6 +55,16 @@ def test_a_personal_invite_admits_one_peer_again_and_again() -> None:
         join(coordinator, BEN, PERSONAL)
 
 
+def test_closed_admission_admits_a_peer_whose_admission_the_log_has_lost() -> None:
+    coordinator, _ = started(manifest())
+    coordinator.command(log.AdmissionChanged(is_closed=True), 0.0)
+    stranger = Applicant(ANNA, Role.TRAINER, "p", "anna")
+    with pytest.raises(Refused, match="closed"):
+        coordinator.admit(stranger, 0.0)
+    coordinator.admit(replace(stranger, was_admitted=True), 0.0)
+    assert ANNA in coordinator.state.members
+
+
 def test_a_closed_invite_admits_nobody_and_expels_nobody() -> None:
     coordinator, _ = started(manifest())
     join(coordinator, ANNA, FOR_MANY)

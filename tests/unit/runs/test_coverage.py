@@ -13,7 +13,7 @@ from decentra.ids import PeerId
 from decentra.models.hf.card import ModelCard, write_card
 from decentra.monitoring import history
 from decentra.monitoring.evaluation_log import EvaluationLog
-from decentra.monitoring.page_data import public_status
+from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol import log
@@ -105,14 +105,14 @@ def test_the_result_reports_the_real_passes_over_a_repeated_dataset() -> None:
 def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path: Path) -> None:
     run = SlicedRun(anna=10)
     run.write(log.Participant("*ben", "invite"))
-    reason = public_status(run.status())["reason"]
+    reason = organiser_details(run.status())["reason"]
     assert "*ben (not joined yet)" in reason
     assert "3 min" in reason
     assert reason.endswith("decentra excuse 'my run'")
 
     run.write(log.Participant("*ben", "invite", is_excused=True))
     run.close(anna=1)
-    page = public_status(run.status())
+    page = organiser_details(run.status())
     peers = {peer["name"]: (peer["coverage"], peer["absence"]) for peer in page["peers"]}
     assert peers == {"host": (None, ""), "anna": (1, ""), "*ben": (0, "excused")}
     assert page["warning"].endswith("'decentra resume' has all peers repeat their epochs.")
@@ -136,8 +136,8 @@ def test_a_clipped_peer_gets_careful_advice_and_a_revoked_one_none() -> None:
     assert not report_coverage(run.state, 1)["coverage_warnings"]
 
     run.write(log.Revocation(ANNA, "why"))
-    (warning,) = run.status()["coverage_warnings"]
-    assert "decentra" not in warning
+    assert run.status()["warnings"] == {}
+    assert report_coverage(run.state)["coverage"]["anna"] < 0.9
 
 
 def test_steps_far_beyond_the_bound_are_named_before_the_first_round() -> None:

@@ -9,7 +9,7 @@ from decentra.ids import FragmentId
 from decentra.protocol import log
 from decentra.protocol.log_encoding import NumberedEntry
 from decentra.protocol.messages import NO_DIGEST
-from decentra.runs.exporting.credit import read_credit, replay_credit
+from decentra.runs.exporting.credit import CreditHistory, read_credit
 from decentra.runs.exporting.training_record import stages_until
 from tests.support.coordinating import (
     ANNA,
@@ -26,6 +26,13 @@ from tests.support.coordinating import (
 def numbered(effects):
     entries = enumerate(entries_in(effects), 1)
     return [NumberedEntry(number, entry, NO_DIGEST) for number, entry in entries]
+
+
+def replay_credit(rules, entries, num_rounds):
+    history = CreditHistory(rules)
+    for logged in entries:
+        history.add(logged.number, logged.entry)
+    return history.get_credit(num_rounds)
 
 
 def roll_back_bens_round(rules):

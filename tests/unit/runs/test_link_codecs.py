@@ -46,7 +46,7 @@ def chosen(num_peers: int, host_up: str, up: str, dataset: Any = DATASET, **give
     return choose_codecs(manifest, CodecSpec(**given))
 
 
-@pytest.mark.parametrize(("num_peers", "sparsest"), [(1, 512), (3, 256), (4, 128), (20, 128)])
+@pytest.mark.parametrize(("num_peers", "sparsest"), [(1, 512), (7, 512), (8, 128), (20, 128)])
 def test_a_slower_uplink_gets_sparser_deltas(num_peers: int, sparsest: int) -> None:
     plans = [chosen(num_peers, "10gbit", f"{mbit}mbit") for mbit in (1000, 100, 20, 5, 1)]
     densities = [int(plan.codec_name.removeprefix("topk")) for plan in plans]
