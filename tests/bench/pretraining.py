@@ -117,7 +117,7 @@ ONE_MACHINE_RATES_BY_STEPS = {1000: 0.005, 2000: 0.005, 4000: 0.004, 8000: 0.003
 
 
 def result_of(trial: Trial, folder: Path) -> Result:
-    has_curve = not trial.init.startswith(SMALL_MODEL)  # its losses are not plotted
+    has_curve = not trial.init  # only the default model's losses are plotted
     run = partial(run_trial, trial, num_evaluations=NUM_EVALUATIONS if has_curve else 1)
     return stored(folder / f"{trial.key()}.json", run)
 

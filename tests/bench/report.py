@@ -55,7 +55,6 @@ BENCHMARKS = {
     "pretraining.rounds": Benchmark("pretraining --only rounds", "fast host"),
     "pretraining.apart": Benchmark("pretraining --only apart", "fast host"),
     "pretraining.scaling": Benchmark("pretraining --only scaling", "fast host"),
-    "pretraining.plans": Benchmark("plans", "fast host"),
     "capacity.lengths": Benchmark("capacity --steps 1500,6000 --jobs 1", "fast host"),
     "hostile.clipping": Benchmark("hostile --only attacks,crowd,honest --jobs 1", "pretraining"),
     "hostile.guests": Benchmark("guests", "pretraining"),

@@ -85,6 +85,11 @@ def pretraining(cluster: ReleaseCluster, run_format: int) -> Report:
         cluster.wait_for_rounds(host, 10, DEADLINE_S)
         if run_format >= 13:
             cluster.run("stage", "run", "--lr", "0.002")
+        if run_format >= 15:  # Ben is a guest for a few rounds.
+            for name, admission in zip(NAMES, ("--close", "--open"), strict=True):
+                cluster.run("promote", "run", name)
+                cluster.run("admission", "run", admission)
+                cluster.wait_for_rounds(host, 3, DEADLINE_S)
         cluster.wait_for_rounds(host, 6, DEADLINE_S)
         for peer in peers:
             peer.signal(SIGTERM)

@@ -63,7 +63,12 @@ class GuestRun:
             self.coordinator.membership.to_announce.discard(id_of(name))
 
     def report(self, name: str, **counters: object) -> None:
-        heartbeat = Heartbeat(1, Counters(**{"state": "training", "num_steps": 5, **counters}))
+        heartbeat = Heartbeat(
+            self.state.number,
+            Counters(
+                **{"state": "training", "num_steps": 5, "branch": self.state.branch, **counters}
+            ),
+        )
         self._record(self.coordinator.handle(id_of(name), heartbeat, 0.0))
 
     def command(self, command: log.Entry) -> None:
