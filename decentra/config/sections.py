@@ -359,6 +359,13 @@ class CodecSpec(FrozenConfig):
         "deltas, but in async pretraining int2 if the host can serve it, or else topk512, and "
         "int8 for custom training loops in a sync run of up to 6 rounds",
     )
+    min_trainers: int = Field(
+        0,
+        ge=0,
+        le=MAX_PEERS,
+        description="async: while fewer peers than this train a fragment, not counting guests, its "
+        "deltas use topk512 instead of a sparser codec; default: 8 if 'init' chooses such a codec",
+    )
     error_decay: float = Field(
         0.0,
         ge=0,

@@ -123,10 +123,10 @@ class RunView:
                 trainers.append(peer.peer)
         return trainers
 
-    def is_only_trainer(self, fragment: FragmentId) -> bool:
-        """Returns whether this peer alone trains a fragment, apart from guests."""
-        members = [peer for peer in self.trainers(fragment) if not self.state.is_guest(peer)]
-        return members == [self.local_peer]
+    def count_trainers(self, fragment: FragmentId) -> int:
+        """Returns the number of a fragment's trainers: this peer, and all others except guests."""
+        members = {peer for peer in self.trainers(fragment) if not self.state.is_guest(peer)}
+        return len(members | {self.local_peer})
 
     def get_reducer(self, fragment: FragmentId) -> PeerId:
         """Returns the reducer of a fragment, which is the peer that merges its deltas."""

@@ -479,7 +479,7 @@ class SimulatedSwarm:
                 peer.get_progress(fragment),
                 DeltaId(name, self.num_rounds),
                 is_last=self.is_over,
-                is_only_trainer=set(trainers) - self._guests.keys() == {name},
+                num_trainers=len((set(trainers) - self._guests.keys()) | {name}),
             )
             decay_N = tracker.decay(live_N, weights_N)
             if decay_N is not None:

@@ -30,7 +30,9 @@ IMPLIED_SETTINGS = {
     "sft": IMPLIED.sft,
     "inner": {key: getattr(IMPLIED, key) for key in ("lr_decay", "lr_floor", "min_epoch_steps")},
     "stop": {"rounds": IMPLIED.sync_rounds},
-    "codec": {"name": IMPLIED.dense_codec},
+    "codec": {"name": IMPLIED.dense_codec, "min_trainers": 0},
+    "outer": {"judges_guests": False},
+    "placement": {"fills_memory": False},
 }
 
 FlatSettings = dict[str, Any]  # by keys such as "codec.name"

@@ -24,7 +24,8 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest
-from decentra.deltas.compression.codec import COARSE_CODECS, CODECS
+from decentra.config.sections import MAX_PEERS
+from decentra.deltas.compression.codec import COARSE_CODECS, CODECS, SPARSE_CODECS
 from decentra.deltas.compression.codec.block import BLOCK_ELEMENTS
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
@@ -44,6 +45,8 @@ EXACT_CODEC = "fp32"
 DENSE_CODEC = "int4"
 # Used for residuals and for single deltas that were scaled down. The error per block is below 1%.
 FINE_CODEC = "int8"
+# With sparser deltas from only a few trainers, the shared weights fall far behind their own.
+DENSEST_SPARSE_CODEC = "topk512"
 
 
 @dataclass(frozen=True)
@@ -140,7 +143,9 @@ def encode_update(
     return EncodedUpdate(packet, tokens, magnitude, step_fraction, residual=residual)
 
 
-def get_delta_codec(fragment: Fragment, manifest: Manifest, *, is_last: bool = False) -> str:
+def get_delta_codec(
+    fragment: Fragment, manifest: Manifest, *, is_last: bool = False, num_trainers: int = MAX_PEERS
+) -> str:
     """Returns the name of the codec that a trainer uses to encode a delta.
 
     Args:
@@ -148,10 +153,13 @@ def get_delta_codec(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
         manifest: The run's configuration, which specifies the codecs.
         is_last: Whether this is the trainer's final delta. No later delta can correct its
             compression error, so a more precise codec may be selected.
+        num_trainers: The number of peers that train the fragment now, apart from guests.
     """
     if fragment.module in BUFFER_MODULES:
         return EXACT_CODEC
     codec = manifest.get_codec(fragment.module)
+    if codec in SPARSE_CODECS and num_trainers < manifest.codec.min_trainers:
+        codec = DENSEST_SPARSE_CODEC
     if is_last and manifest.is_sync and codec != EXACT_CODEC:
         return FINE_CODEC
     if is_last and needs_final_flush(codec, manifest):

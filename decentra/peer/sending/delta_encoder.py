@@ -122,7 +122,7 @@ class DeltaEncoder:
                 progress=fragment_progress,
                 delta_id=replace(self.delta_id, num_rollbacks=state.num_rollbacks),
                 is_last=is_last,
-                is_only_trainer=self.view.is_only_trainer(fragment),
+                num_trainers=self.view.count_trainers(fragment),
             )
             jobs.append(job)
         return jobs
@@ -137,7 +137,7 @@ class _EncodeJob:
     progress: TrainerProgress
     delta_id: DeltaId
     is_last: bool
-    is_only_trainer: bool
+    num_trainers: int
 
 
 def _encode_deltas(jobs: Sequence[_EncodeJob], memory: SharedMemory) -> list[DeltaTracker]:
@@ -150,7 +150,7 @@ def _encode_deltas(jobs: Sequence[_EncodeJob], memory: SharedMemory) -> list[Del
             job.progress,
             job.delta_id,
             is_last=job.is_last,
-            is_only_trainer=job.is_only_trainer,
+            num_trainers=job.num_trainers,
         )
         decay_N = job.tracker.decay(live_N, job.weights_N)
         if decay_N is not None:

@@ -45,6 +45,7 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest
+from decentra.config.sections import MAX_PEERS
 from decentra.deltas.compression.codec import SPARSE_CODECS
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet, encode_packet
@@ -127,7 +128,7 @@ class DeltaTracker:
         delta_id: DeltaId,
         *,
         is_last: bool,
-        is_only_trainer: bool = False,
+        num_trainers: int = MAX_PEERS,
     ) -> Delta | None:
         """Encodes the next delta, which is the live weights minus the committed ones.
 
@@ -137,7 +138,7 @@ class DeltaTracker:
             progress: The trainer's step and token counts at the time of `live_N`.
             delta_id: The id of the new delta.
             is_last: Whether the trainer has made its last step.
-            is_only_trainer: Whether this peer is currently the only trainer of the fragment.
+            num_trainers: The number of peers that train the fragment now, apart from other guests.
 
         Returns:
             The delta, which is now in flight. In an asynchronous run, None if the fragment has not
@@ -152,7 +153,9 @@ class DeltaTracker:
             self.num_steps = progress.num_steps
             self.is_complete = True
             return None
-        codec = get_delta_codec(self.fragment, self.manifest, is_last=is_last)
+        codec = get_delta_codec(
+            self.fragment, self.manifest, is_last=is_last, num_trainers=num_trainers
+        )
         is_coarse = needs_final_flush(codec, self.manifest)
         if is_coarse and not self.manifest.is_sync:
             # Deltas are weighted by their token counts. Carry half of the tokens over to the next
@@ -171,7 +174,7 @@ class DeltaTracker:
             is_coarse=is_coarse,
             sparse=decode_packet(packet, self.fragment) if codec in SPARSE_CODECS else None,
             norm=float(delta_N.norm()) if is_last else math.inf,
-            error_decay=0.0 if is_only_trainer else self.manifest.codec.error_decay,
+            error_decay=0.0 if num_trainers == 1 else self.manifest.codec.error_decay,
         )
         return self.delta
 

@@ -65,13 +65,20 @@ def choose_codecs(manifest: Manifest, given: CodecSpec) -> Manifest:
     )
     # Dense updates gain more than dense deltas, so they come first.
     plans = (planned(deltas, updates) for updates in update_choices for deltas in delta_choices)
-    return next(plan for plan in plans if forecast.shortest_round_s(plan) <= allowed_s)
+    chosen = next(plan for plan in plans if forecast.shortest_round_s(plan) <= allowed_s)
+    if chosen.codec_name == delta_choices[0]:
+        return chosen
+    codec = chosen.codec.model_copy(update={"min_trainers": MIN_PEERS_FOR_SPARSER_DELTAS})
+    return chosen.model_copy(update={"codec": codec})
 
 
 def _delta_choices(manifest: Manifest) -> tuple[CodecName, ...]:
     # If the peers' data differs, longer rounds lose less than sparser deltas.
-    is_crowd = forecast.expected_peers(manifest) >= MIN_PEERS_FOR_SPARSER_DELTAS
-    return SPARSE_DELTAS if is_crowd and not manifest.accepts_own_data else SPARSE_DELTAS[:1]
+    # Most peers of an open run are guests, which must not decide the members' codec.
+    share = manifest.experts_per_peer / manifest.model.num_experts
+    is_crowd = share * forecast.expected_peers(manifest) >= MIN_PEERS_FOR_SPARSER_DELTAS
+    is_suited = is_crowd and not manifest.accepts_own_data and manifest.admission.mode != "open"
+    return SPARSE_DELTAS if is_suited else SPARSE_DELTAS[:1]
 
 
 def describe_faster_host(manifest: Manifest) -> str:
@@ -85,7 +92,9 @@ def describe_faster_host(manifest: Manifest) -> str:
         return choose_codecs(manifest.model_copy(update={"rounds": rounds}), given)
 
     given = CodecSpec()
-    if replanned().codec != manifest.codec:  # The organiser has chosen the codecs.
+    default = replanned().codec
+    is_default = (default.name, default.updates) == (manifest.codec.name, manifest.codec.updates)
+    if not is_default:
         given = manifest.codec.model_copy(
             update={"updates": manifest.codec.updates or manifest.codec_name}
         )

@@ -63,7 +63,9 @@ def pretraining_defaults(
         """Returns the manifest without the scaling laws, and the settings with them."""
         if not early_manifest.is_sync:
             codec = choose_codecs(with_fragment_ids(*draft(settings)), early_manifest.codec).codec
-            codecs = codec.model_dump(include={"name", "updates"}, exclude_none=True)
+            codecs = codec.model_dump(
+                include={"name", "updates", "min_trainers"}, exclude_defaults=True
+            )
             settings = merge_settings(settings, {"codec": codecs})
         manifest = make_planning_manifest(*draft(settings))
         scaled = scaling.pretraining_settings(model, manifest, round_s(manifest))

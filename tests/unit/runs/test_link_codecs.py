@@ -10,6 +10,7 @@ from decentra.cli.commands import app
 from decentra.config import CodecSpec, Manifest, merge_settings
 from decentra.config.sections import MAX_SENDERS
 from decentra.deltas.compression.packet import max_packet_bytes
+from decentra.deltas.outer.encoding import get_delta_codec
 from decentra.devices import forecast
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import serialization
@@ -17,6 +18,7 @@ from decentra.protocol.coordination.client_sampling import MAX_DELTAS_PER_SAMPLE
 from decentra.protocol.messages import DeltaId, IncludedDelta, UpdateReport
 from decentra.runs.creating.initial_checkpoint import make_planning_manifest, with_fragment_ids
 from decentra.runs.creating.link_codecs import choose_codecs, describe_faster_host
+from decentra.runs.creating.recipe import Sharing, create_run
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.transport.limits import MAX_FRAME_BYTES
 from tests.support.digests import fake_digest
@@ -53,6 +55,14 @@ def test_a_slower_uplink_gets_sparser_deltas(num_peers: int, sparsest: int) -> N
     assert densities == sorted(densities, reverse=True)
     assert densities[-1] == sparsest
     assert {plan.experts_per_peer for plan in plans} == {8}
+
+
+def test_a_run_that_shrinks_returns_to_the_densest_deltas(tmp_path: Path) -> None:
+    settings = {"dataset": DATASET, "rounds": {"up": "100kbit", "host_up": "1gbit"}}
+    manifest = create_run(tmp_path, sharing=Sharing(num_peers=16), settings=settings, dry_run=True)
+    fragment = describe_run(manifest)[1].fragments[0]
+    codecs = [get_delta_codec(fragment, manifest, num_trainers=count) for count in (7, 8)]
+    assert codecs == ["topk512", "topk128"]
 
 
 def test_peers_with_their_own_files_keep_the_densest_deltas() -> None:
