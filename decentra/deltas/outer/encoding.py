@@ -19,6 +19,7 @@ Shapes: N elements per fragment.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -46,7 +47,7 @@ DENSE_CODEC = "int4"
 # Used for residuals and for single deltas that were scaled down. The error per block is below 1%.
 FINE_CODEC = "int8"
 # With sparser deltas from only a few trainers, the shared weights fall far behind their own.
-DENSEST_SPARSE_CODEC = "topk512"
+DENSEST_SPARSE_CODEC: Final = "topk512"
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from typing import Final
 from decentra.config import CodecName, CodecSpec, Manifest
 from decentra.config.manifest import MOMENTUM_OPTIMIZERS
 from decentra.deltas.compression.codec import SPARSE_CODECS
+from decentra.deltas.outer.encoding import DENSEST_SPARSE_CODEC
 from decentra.devices import forecast, round_defaults
 from decentra.devices.feasibility import MAX_ROUND_S
 from decentra.devices.forecast import NOTABLE_SPEEDUP
@@ -24,7 +25,6 @@ from decentra.runtime.units import format_duration
 SPARSE_DELTAS: Final[tuple[CodecName, ...]] = ("topk512", "topk256", "topk128")
 # The deltas of few peers must be dense, or the shared weights fall far behind the peers' own.
 MIN_PEERS_FOR_SPARSER_DELTAS = 8
-SPARSE_UPDATES: Final = "topk512"
 DENSE_UPDATES: Final = "int2"
 MAX_SLOWDOWN = 1.02  # Rounds count as equally long up to this ratio.
 # Peers train during transfers. Within this time they take at most 50 steps, which is in the range
@@ -48,7 +48,7 @@ def choose_codecs(manifest: Manifest, given: CodecSpec) -> Manifest:
     if given.updates or delta_choices[0] not in SPARSE_CODECS:
         update_choices: tuple[CodecName | None, ...] = (given.updates,)
     elif manifest.outer.optimizer in MOMENTUM_OPTIMIZERS:
-        update_choices = (DENSE_UPDATES, SPARSE_UPDATES)
+        update_choices = (DENSE_UPDATES, DENSEST_SPARSE_CODEC)
     else:  # Without momentum, updates that are denser than the deltas make the peers overshoot.
         update_choices = (None,)
 
