@@ -73,8 +73,8 @@ def choose_codecs(manifest: Manifest, given: CodecSpec) -> Manifest:
 
 
 def _delta_choices(manifest: Manifest) -> tuple[CodecName, ...]:
-    # If the peers' data differs, longer rounds lose less than sparser deltas.
-    # Most peers of an open run are guests, which must not decide the members' codec.
+    # If the peers' data differs, longer rounds lose less than sparser deltas. Most peers of an open
+    # run are guests, which do not count for `codec.min_trainers`.
     share = manifest.experts_per_peer / manifest.model.num_experts
     is_crowd = share * forecast.expected_peers(manifest) >= MIN_PEERS_FOR_SPARSER_DELTAS
     is_suited = is_crowd and not manifest.accepts_own_data and manifest.admission.mode != "open"
