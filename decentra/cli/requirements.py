@@ -19,6 +19,7 @@ from decentra.devices.forecast import (
     peer_download_s,
     rounds_per_cycle,
 )
+from decentra.devices.plan import possible_bits
 from decentra.devices.run_forecast import forecast_run, host_traffic
 from decentra.errors import ConfigError
 from decentra.protocol.coordination.client_sampling import sample_size
@@ -234,10 +235,15 @@ def describe_host_uplink(manifest: Manifest) -> str:
 
 def _describe_memory(manifest: Manifest) -> str:
     least = least_memory(manifest)
+    model = manifest.model
+    precision = ""
+    if model.size.possible_bits or model.bits:
+        (bits,) = possible_bits(model.size, model.bits, has_accelerator=True)
+        precision = f" and frozen weights in {bits} bits"
     return (
         f"a GPU with at least {format_gib(least.device_bytes)}, and "
-        f"{format_gib(least.host_bytes)} of main memory, for rows of {manifest.max_length} tokens. "
-        "More memory makes training faster, and 'join' uses what it finds"
+        f"{format_gib(least.host_bytes)} of main memory, for rows of {manifest.max_length} tokens"
+        f"{precision}. More memory makes training faster, and 'join' uses what it finds"
     )
 
 

@@ -15,7 +15,6 @@ from trl import SFTConfig
 
 from decentra.config import PeerConfig
 from decentra.config.stages import DEFAULT_SCHEDULER
-from decentra.devices.feasibility import describe_repetition
 from decentra.errors import ConfigError
 from decentra.runs.identity import identify
 from decentra.runs.loading import print_adoption_notice
@@ -54,8 +53,6 @@ def make_trainer(
         )
         print(prepared.report, prepared.held_out_notice, sep="\n", file=sys.stderr)
         rows = prepared.train
-        if notice := describe_repetition(run.manifest, len(rows)):
-            print(notice, file=sys.stderr)
         held_out = prepared.held_out
         earlier_sets = prepared.earlier_sets
         prompt_format = prepared.prompt_format

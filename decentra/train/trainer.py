@@ -23,6 +23,7 @@ from trl import SFTConfig, SFTTrainer
 lazy from datasets import Dataset
 
 from decentra.config.prompt_format import PromptFormat
+from decentra.devices.feasibility import describe_repetition
 from decentra.devices.plan import DevicePlan
 from decentra.errors import ConfigError
 from decentra.models.compiled_blocks import compile_blocks
@@ -199,6 +200,8 @@ class SwarmTrainer(SFTTrainer):
     def _add_swarm_callbacks(self, run: Run, options: Mapping[str, Any]) -> None:
         if not self.stream:
             self.manifest.check_own_data()
+            if notice := describe_repetition(self.manifest, len(self.train_dataset)):
+                activity.print_line(notice)
         if self.manifest.is_sync:
             self._local_steps = self.args.max_steps
             self.args.max_steps = ENDLESS_STEPS

@@ -255,11 +255,9 @@ async def send_calls(host: Hosted, guest: Guest, script: Script) -> None:
 
 
 def download(address: str) -> str:
-    """Returns a page, or the first line of the endless stream of events."""
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(address, timeout=30) as reply:
-        body = reply.readline() if address.endswith("events") else reply.read()
-    return body.decode()
+        return reply.read().decode()
 
 
 async def check_page(host: Hosted) -> None:
@@ -269,14 +267,14 @@ async def check_page(host: Hosted) -> None:
         running.service,
         running.evaluations,
         folder,
-        str,
-        "127.0.0.1",
-        "127.0.0.1",
+        get_public_invite=str,
+        get_host_invite=str,
+        listen_host="127.0.0.1",
+        public_host="127.0.0.1",
     )
-    async with pages as (address, _):
-        first_event = await asyncio.to_thread(download, f"{address}events")
-        check_strict_json(first_event.removeprefix("data: "))
-        check_strict_json(await asyncio.to_thread(download, f"{address}curves"))
+    async with pages as (_, address):
+        for path in ("run", "leaderboard", "details", "curves"):
+            check_strict_json(await asyncio.to_thread(download, f"{address}{path}"))
         assert "decentra_rounds_total" in await asyncio.to_thread(download, f"{address}metrics")
 
 

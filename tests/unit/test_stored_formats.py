@@ -1,5 +1,7 @@
 """A log, a manifest, packets and folders of format 13, which are never regenerated.
 
+Entries of types that later formats have added are appended to the log.
+
 Tags and the names of fields are the format on disk and on the wire, so a rename changes it.
 
 The folders `run` and `peer` are from three rounds of a real peer on a linear layer. Their private
@@ -77,6 +79,9 @@ ENTRIES: list[log.Entry] = [
     log.Ended("enough", log.Result(1, "it is best")),
     log.Resumed(ResumePoint(1, 9)),
     log.Staged(b"plan", b"signature", ResumePoint(1, 9)),
+    log.MembersInvited(),
+    log.Promoted("anna"),
+    log.AdmissionChanged(is_closed=True),
 ]
 
 
