@@ -1,6 +1,6 @@
 """Compares two ways to fit a run to slow uplinks: sparser deltas, or fewer experts on each peer.
 
-    python -m tests.bench.plans [--json] [--keep DIR] [--only fast,home,memory]
+    python -m tests.bench.pretraining --only plans
 
 16 peers train an MoE with 16 experts for about 1,000 steps each. The baseline is the plan of commit
 80b2d0c6 for slow uplinks: each peer trains one expert, and sends `topk512` every 25 steps. In the
@@ -18,10 +18,7 @@ validation rows.
 from dataclasses import replace
 from pathlib import Path
 
-from tests.bench.commands import scratch_folder
-from tests.bench.measure import describe_machine, make_parser, print_result
-from tests.bench.pretraining import SEEDS, mean_of, result_of
-from tests.bench.pretraining_trial import Result, Trial
+from tests.bench.pretraining_trial import SEEDS, Result, Trial, mean_of, result_of
 from tests.support.corpus import small_model
 
 NUM_PEERS = NUM_EXPERTS = 16
@@ -47,33 +44,20 @@ def summarise(trial: Trial, keep: Path) -> Result:
     }
 
 
-def compare_plans(host: str, keep: Path) -> Result:
-    def on_host(trial: Trial) -> Result:
-        init = f"{trial.init} --set codec.updates={UPDATE_CODECS[host]}"
-        return summarise(replace(trial, init=init, update_delay=UPDATE_DELAYS[host]), keep)
-
-    return {"default": on_host(ALL_EXPERTS), "previous": on_host(ONE_EXPERT)}
+def on_host(trial: Trial, host: str) -> Trial:
+    init = f"{trial.init} --set codec.updates={UPDATE_CODECS[host]}"
+    return replace(trial, init=init, update_delay=UPDATE_DELAYS[host])
 
 
-def compare_memory(keep: Path) -> Result:
-    return {"default": summarise(MIXED_SHARES, keep), "previous": summarise(SMALLEST_SHARES, keep)}
-
-
-def main() -> None:
-    parser = make_parser(__doc__)
-    parser.add_argument("--only", default="fast,home,memory")
-    parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
-    args = parser.parse_args()
+def compare_plans(keep: Path) -> Result:
+    pairs = {
+        host: (on_host(ALL_EXPERTS, host), on_host(ONE_EXPERT, host)) for host in UPDATE_CODECS
+    }
+    pairs["memory"] = (MIXED_SHARES, SMALLEST_SHARES)
     figures: Result = {"seeds": len(SEEDS)}
-    with scratch_folder("plans") as folder:
-        keep = args.keep or folder
-        for part in args.only.split(","):
-            arms = compare_memory(keep) if part == "memory" else compare_plans(part, keep)
-            prefix = "" if part == "fast" else f"{part}_"
-            ratio = arms["default"]["loss"] / arms["previous"]["loss"]
-            figures |= {f"{prefix}loss_over_previous": ratio, part: arms}
-    print_result({"plans": figures, "machine": describe_machine()}, args.json)
-
-
-if __name__ == "__main__":
-    main()
+    for name, trials in pairs.items():
+        default, previous = (summarise(trial, keep) for trial in trials)
+        prefix = "" if name == "fast" else f"{name}_"
+        figures[f"{prefix}loss_over_previous"] = default["loss"] / previous["loss"]
+        figures[name] = {"default": default, "previous": previous}
+    return figures

@@ -2,22 +2,21 @@
 
     python -m tests.bench.pretraining [--json] [--keep DIR] [--only PART,...]
 
-    rounds   four peers with 3,000 steps each, beside DiLoCo with 30 steps a round
+    rounds   four peers with 1,500 steps each, beside DiLoCo; both have 30 steps a round
     apart    four peers with a language each and a small model, beside DiLoCo in int8 and pooled;
              for two sets of languages
-    scaling  4, 16 and 32 peers with that small model and 1,000 steps each, 16 with a home host, and
-             4 with 12 that are a fifth as fast; beside one machine, and DiLoCo and data parallelism
-             on 16
-    long     like `rounds`, beside DiLoCo with 100 steps a round
+    plans    sparser deltas beside fewer experts; see `tests.bench.plans`
+    scaling  4 and 16 peers with a small model and 1,000 steps each, 16 on slow uplinks, and 4 with
+             12 that are a fifth as fast; beside one machine, and DiLoCo and data parallelism on 16
+    long     like `rounds`, with 100 steps a round
     large    four peers with 1,000 steps each, and an MoE of 10 M parameters with a BPE tokenizer
 
-Each peer of the swarm trains half of the experts, and the host has a fast uplink. All else
-is as `decentra init` chooses, and in `apart` and `scaling` the share is too. The swarm is scored on
-what `pull` writes. The rivals have the same schedule, train all experts, and wait for each update.
-They are scored on their last weights or on the mean of their last rounds, whichever is better.
+The host has a fast uplink, and all else is as `decentra init` chooses. The swarm is scored on what
+`pull` writes. The rivals have the same inner optimizer and schedule, and wait for each update. They
+are scored on their last weights or on the mean of their last rounds, whichever is better.
 
-The rivals' learning rates and DiLoCo's momentum are interpolated from a small sweep with the small
-model, on validation rows. They were not tuned for the default model. `rounds` and `long` have:
+The rivals' learning rates and DiLoCo's outer step are from sweeps with the small model, on
+validation rows. They were not tuned for the default model. `rounds` and `long` have:
     loss_over_diloco         the swarm's final loss, as the mean over the seeds, over DiLoCo's
     times_fewer_steps        the steps of one machine with one peer's batch, over the steps of each
                              peer until `pull` gives that machine's final loss
@@ -32,28 +31,20 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from tests.bench import plans
 from tests.bench.commands import scratch_folder
-from tests.bench.measure import describe_machine, make_parser, print_result, stored
-from tests.bench.pretraining_trial import (
-    NUM_EVALUATIONS,
-    TOKENIZER_FILE,
-    Result,
-    Trial,
-    run_trial,
-)
+from tests.bench.measure import describe_machine, make_parser, print_result
+from tests.bench.pretraining_trial import SEEDS, TOKENIZER_FILE, Result, Trial, mean_of, result_of
 from tests.support import languages
 from tests.support.corpus import Text, small_model
 
-# By DiLoCo's steps in a round: the swarm's, with which it sends as much as topk256 in DiLoCo's.
-ROUND_STEPS = {30: 50, 100: 167}
-SEEDS = (2, 3)
 RIVAL_SEED = 0
-DILOCO_RATE = 0.0015
+ROUND_STEPS = 30
+DILOCO_RATE_FACTOR = 1.57  # Its best learning rate, relative to the one that `init` chooses.
 
 RIVAL_OPTIONS = (
     "--set codec.name=fp32 --set outer.clipping=false --sft max_length=128 --sft warmup_steps=30"
 )
-ADAMW = "--set inner.optimizer=adamw"
 NO_OUTER_STEP = "--set outer.optimizer=mean --set outer.lr=1"
 # A CPU cannot afford the batch that `init` would choose. The rate is the one for this batch.
 LARGE_MODEL = (
@@ -78,7 +69,7 @@ class Rival:
             batch = f"--sft per_device_train_batch_size={self.batch_size}"
             options = f"{RIVAL_OPTIONS} {self.options} {batch} --sft learning_rate={rate}"
             init = f"{swarm.init} {options}".strip()
-            trial = replace(swarm, init=init, seed=RIVAL_SEED, update_delay=0.0, num_own=8)
+            trial = replace(swarm, init=init, seed=RIVAL_SEED, update_delay=0.0)
             if self.is_one_machine:  # its rounds only decide which weights are averaged
                 trial = replace(trial, num_peers=1)
             results.append(rival_result_of(trial, keep))
@@ -86,40 +77,23 @@ class Rival:
         return min(results, key=lambda result: result["loss"]) | {"loss_by_rate": by_rate}
 
 
-# In runs this short, DiLoCo's published momentum of 0.9 at a rate of 0.7 gives a higher loss.
-NESTEROV = (
-    f"{ADAMW} --set outer.optimizer=nesterov --set outer.lr=1 --set outer.options.momentum=0.7"
-)
-DILOCO = Rival(NESTEROV, 4, (DILOCO_RATE,))
+NESTEROV = "--set outer.optimizer=nesterov --set outer.lr=1 --set outer.options.momentum={}"
+FOUR_PEER_DILOCO = NESTEROV.format(0.4)
 ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.003,), is_one_machine=True)
 
 SMALL_MODEL = small_model(8)
-APART = Trial(25, SMALL_MODEL, num_steps=1500, num_own=None, text="languages")
-APART_DILOCO_RATE = 0.002
+APART = Trial(25, SMALL_MODEL, num_steps=1000, text="languages")
+APART_DILOCO_RATE = 0.008
 APART_POOLED_RATE = 0.004
 
-SCALING = Trial(25, SMALL_MODEL, num_steps=1000, num_own=None)
-SCALING_SEEDS_BY_PEERS = {4: SEEDS, 16: SEEDS, 32: SEEDS[:1]}
+SCALING = Trial(25, plans.MODEL, num_steps=1000)
+SCALING_SEEDS_BY_PEERS = {4: SEEDS, 16: SEEDS[:1]}
 SCALING_RIVAL_PEERS = 16
-MIXED = replace(SCALING, num_peers=16, num_slow=12, slowdown=5)
-# A home link can serve dense updates of this model, but not of the default model or a larger one.
-HOME_HOST = replace(
-    SCALING,
-    init=f"{SMALL_MODEL} --set codec.updates=topk512",
-    num_peers=16,
-    seed=SEEDS[0],
-    host_upload="10mbit",
-    update_delay=0.3,
-)
-SCALING_DILOCO = Rival(NESTEROV, 4, (0.005,))
+MIXED = replace(SCALING, num_peers=16, num_slow=12, slowdown=5, seed=SEEDS[0])
+# Two momenta tie with four peers, and the mean of more peers has less noise to amplify.
+SCALING_DILOCO = Rival(NESTEROV.format(0.7), 4, (0.006,))
 DATA_PARALLEL = Rival(NO_OUTER_STEP, 4 * SCALING_RIVAL_PEERS, (0.02,), is_one_machine=True)
 ONE_MACHINE_RATES_BY_STEPS = {1000: 0.005, 2000: 0.005, 4000: 0.004, 8000: 0.0035, 16_000: 0.0025}
-
-
-def result_of(trial: Trial, folder: Path) -> Result:
-    has_curve = not trial.init  # only the default model's losses are plotted
-    run = partial(run_trial, trial, num_evaluations=NUM_EVALUATIONS if has_curve else 1)
-    return stored(folder / f"{trial.key()}.json", run)
 
 
 def rival_result_of(trial: Trial, folder: Path) -> Result:
@@ -128,12 +102,9 @@ def rival_result_of(trial: Trial, folder: Path) -> Result:
     return result | {"loss": min(result["loss_of_last_weights"], result["loss_of_average"])}
 
 
-def mean_of(results: Sequence[Result], key: str = "loss") -> float:
-    return fmean(result[key] for result in results)
-
-
-def diloco_at(learning_rate: float) -> Rival:
-    return replace(DILOCO, learning_rates=[float(f"{learning_rate:.2g}")])
+def diloco_beside(swarm: Result) -> Rival:
+    rate = DILOCO_RATE_FACTOR * swarm["learning_rate"]
+    return Rival(FOUR_PEER_DILOCO, 4, [float(f"{rate:.2g}")])
 
 
 def steps_to_reach(loss: float, curve: Sequence[Sequence[float]]) -> float:
@@ -146,17 +117,17 @@ def steps_to_reach(loss: float, curve: Sequence[Sequence[float]]) -> float:
 
 
 def compare_rounds(inner_steps: int, seeds: Sequence[int], keep: Path) -> dict[str, Any]:
-    """Returns the row in which DiLoCo has rounds of this many steps."""
+    """Returns the row in which rounds have this many steps."""
     trial = Trial(inner_steps)
-    swarms = [result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in seeds]
-    diloco = DILOCO.best_result(trial, keep)
-    one_machine = ONE_MACHINE.best_result(Trial(min(ROUND_STEPS)), keep)
+    swarms = [result_of(replace(trial, seed=seed), keep) for seed in seeds]
+    diloco = diloco_beside(swarms[0]).best_result(trial, keep)
+    one_machine = ONE_MACHINE.best_result(Trial(ROUND_STEPS), keep)
     loss = fmean(swarm["loss"] for swarm in swarms)
     needed_steps = fmean(steps_to_reach(one_machine["loss"], swarm["curve"]) for swarm in swarms)
     num_bytes = max(swarm["num_bytes"] for swarm in swarms)
     return {
-        "diloco_inner_steps": inner_steps,
-        "inner_steps": ROUND_STEPS[inner_steps],
+        "inner_steps": inner_steps,
+        "num_steps": trial.num_steps,
         "seeds": len(seeds),
         "loss_over_diloco": loss / diloco["loss"],
         "times_fewer_steps": trial.num_steps / needed_steps,
@@ -185,7 +156,7 @@ def compare_apart(text: Text, keep: Path) -> Result:
         init = f"{APART.init} {options} --set outer.clipping=false --sft learning_rate={rate}"
         return rival_result_of(replace(trials[0], init=init, update_delay=0.0, **changes), keep)
 
-    diloco = rival(f"{NESTEROV} --set codec.name=int8", APART_DILOCO_RATE)
+    diloco = rival(f"{FOUR_PEER_DILOCO} --set codec.name=int8", APART_DILOCO_RATE)
     pooled = rival(
         f"{NO_OUTER_STEP} --set codec.name=fp32",
         APART_POOLED_RATE,
@@ -223,8 +194,10 @@ def compare_scaling(keep: Path) -> Result:
         trials = [replace(SCALING, num_peers=num_peers, seed=seed) for seed in seeds]
         losses_by_peers[num_peers] = [result_of(trial, keep)["loss"] for trial in trials]
     loss_by_peers = {num_peers: fmean(losses) for num_peers, losses in losses_by_peers.items()}
-    mixed = [result_of(replace(MIXED, seed=seed), keep) for seed in SEEDS]
-    home_host = result_of(HOME_HOST, keep)
+    mixed = [result_of(MIXED, keep)]
+    slow_links, home_host = (
+        plans.summarise(plans.on_host(plans.ALL_EXPERTS, host), keep) for host in ("fast", "home")
+    )
 
     crowd = replace(SCALING, num_peers=SCALING_RIVAL_PEERS)
     diloco = SCALING_DILOCO.best_result(crowd, keep)
@@ -241,11 +214,13 @@ def compare_scaling(keep: Path) -> Result:
         "loss_by_peers": loss_by_peers,
         "diloco_loss": diloco["loss"],
         "mixed_loss": mean_of(mixed),
-        "home_host_loss": home_host["loss"],
+        "slow_links_loss_by_seed": slow_links["loss_by_seed"],
+        "home_host_loss_by_seed": home_host["loss_by_seed"],
         "parallel_loss": parallel["loss"],
         "speedup_by_peers": {num_peers: speedup(loss) for num_peers, loss in loss_by_peers.items()},
         "diloco_speedup": speedup(diloco["loss"]),
         "mixed_speedup": speedup(mean_of(mixed)),
+        "slow_links_speedup": speedup(slow_links["loss"]),
         "home_host_speedup": speedup(home_host["loss"]),
         "parallel_speedup": speedup(parallel["loss"]),
         "one_machine_loss_by_steps": one_machine,
@@ -255,17 +230,9 @@ def compare_scaling(keep: Path) -> Result:
 
 
 def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
-    """Returns the losses of one seed of the swarm, and of DiLoCo without new tuning.
-
-    For another model, DiLoCo's rate changes by the same factor as the rate of `init`.
-    """
-    round_steps = ROUND_STEPS[trial.inner_steps]
-    swarm = result_of(replace(trial, inner_steps=round_steps), keep)
-    factor = 1.0
-    if trial.init:
-        usual = result_of(Trial(round_steps, seed=SEEDS[0]), keep)
-        factor = swarm["learning_rate"] / usual["learning_rate"]
-    diloco = diloco_at(factor * DILOCO_RATE).best_result(trial, keep)
+    """Returns the losses of one seed of the swarm, and of DiLoCo without new tuning."""
+    swarm = result_of(trial, keep)
+    diloco = diloco_beside(swarm).best_result(trial, keep)
     return {
         "loss": swarm["loss"],
         "learning_rate": swarm["learning_rate"],
@@ -277,7 +244,7 @@ def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", default="rounds,apart,scaling,long,large")
+    parser.add_argument("--only", default="rounds,apart,plans,scaling,long,large")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
     parser.add_argument(
         "--seeds", type=int, choices=(1, 2), default=len(SEEDS), help="of `rounds` and `long`"
@@ -289,15 +256,17 @@ def main() -> None:
     with scratch_folder("pretraining") as folder:
         keep = args.keep or folder
         if "rounds" in parts:
-            figures["rows"] = [compare_rounds(30, seeds, keep)]
+            figures["rows"] = [compare_rounds(ROUND_STEPS, seeds, keep)]
         if "apart" in parts:
             figures["apart"] = [compare_apart(text, keep) for text in languages.SETS]
+        if "plans" in parts:
+            figures["plans"] = plans.compare_plans(keep)
         if "scaling" in parts:
             figures["scaling"] = compare_scaling(keep)
         if "long" in parts:
             figures["long"] = compare_rounds(100, seeds, keep)
         if "large" in parts:
-            figures["large"] = compare_once(Trial(30, LARGE_MODEL, num_steps=1000), keep)
+            figures["large"] = compare_once(Trial(ROUND_STEPS, LARGE_MODEL, num_steps=1000), keep)
     print_result(figures | {"machine": describe_machine()}, args.json)
 
 

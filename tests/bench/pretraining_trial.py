@@ -12,7 +12,9 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -24,9 +26,10 @@ from decentra.simulation import arms, recipe
 from decentra.simulation.report import ALL_PEERS
 from decentra.simulation.swarm import UPDATE_DELAY, Learner, Weights
 from decentra.train.trainer import SwarmTrainer
-from tests.bench.measure import make_parser, print_result, report_progress
+from tests.bench.measure import make_parser, print_result, report_progress, stored
 from tests.support.corpus import Text, write_texts, write_tokenizer
 
+SEEDS = (2, 3)  # The defaults were chosen with other seeds.
 NUM_EVALUATIONS = 15
 TOKENIZER_FILE = "bpe.json"  # `Trial.init` may name this file
 OPTIONS = recipe.SharedOptions(device="cpu")
@@ -60,9 +63,9 @@ class Trial:
     init: str = ""
     seed: int = 1
     num_peers: int = 4
-    num_steps: int = 3000
+    num_steps: int = 1500
     update_delay: float = UPDATE_DELAY
-    num_own: int | None = 4
+    num_own: int | None = None
     text: Text = "code"
     num_slow: int = 0
     slowdown: int = 1
@@ -170,6 +173,17 @@ def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> R
         "delta_bytes": swarm.costs.delta_bytes,
         "update_codec": experiment.manifest.codec.updates or experiment.manifest.codec_name,
     }
+
+
+def result_of(trial: Trial, folder: Path) -> Result:
+    """Returns a trial's result, which the folder caches. Only the default model has a curve."""
+    has_curve = "model.config" not in trial.init
+    run = partial(run_trial, trial, num_evaluations=NUM_EVALUATIONS if has_curve else 1)
+    return stored(folder / f"{trial.key()}.json", run)
+
+
+def mean_of(results: Sequence[Result], key: str = "loss") -> float:
+    return fmean(result[key] for result in results)
 
 
 def main() -> None:

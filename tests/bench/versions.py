@@ -6,7 +6,6 @@ Three simulated desks have 30 intents of Banking77. Every other intent of each d
 version 1 is trained on those. All runs have the defaults of `decentra init`, and each arm reports
 its accuracy on the test rows of the old and of the new intents:
 
-    joint          one run from the base model, on all rows
     with_old_rows  version 2 from version 1, on all rows
     default        version 2 from version 1, on the rows of the new intents
     new_rows_only  the same without replay
@@ -39,12 +38,11 @@ class Arm:
 
 ARMS = {
     "first": Arm(("old",), parent=None),
-    "joint": Arm(GROUPS, parent=None),
     "with_old_rows": Arm(GROUPS),
     "default": Arm(("new",)),
     "new_rows_only": Arm(("new",), init="--set inner.replay=false"),
 }
-REPORTED_ARMS = ("default", "new_rows_only", "with_old_rows", "joint")
+REPORTED_ARMS = ("default", "new_rows_only", "with_old_rows")
 
 
 @cache
