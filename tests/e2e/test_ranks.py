@@ -30,6 +30,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_a_sharded_model_gives_and_takes_the_values_of_a_whole_one(cluster: LocalCluster) -> None:
     script = Path(__file__).parent / "sharded_transfers.py"
     job = cluster.script(script, "ranks", str(cluster.root / "store"))

@@ -52,7 +52,7 @@ def simulate(run_dir: Path, data: dict[str, Path], adapter: Path) -> None:
 @pytest.mark.parametrize(
     ("family", "options"),
     [
-        ("dense", ["--set", "inner.min_epoch_steps=15"]),
+        pytest.param("dense", ["--set", "inner.min_epoch_steps=15"], marks=pytest.mark.slow),
         pytest.param("dense", ["--epochs", "1.2"], marks=pytest.mark.trial),
         pytest.param("adapter", [], marks=pytest.mark.trial),
         pytest.param("granitemoe", [], marks=pytest.mark.trial),

@@ -151,6 +151,7 @@ def test_a_damaged_state_file_is_named(tmp_path: Path, content: bytes) -> None:
     decentra("pull", folder, tmp_path / "model").refused(ExitCode.INTEGRITY, "is corrupt")
 
 
+@pytest.mark.slow
 def test_the_stored_run_and_its_peer_can_be_resumed(tmp_path: Path) -> None:
     for name in ("run", "peer"):
         shutil.copytree(STORED / name, tmp_path / name)

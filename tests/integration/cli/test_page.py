@@ -222,7 +222,7 @@ def browse(
     asyncio.run(scenario())
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("viewport", [PHONE, LAPTOP], ids=["phone", "laptop"])
 def test_a_volunteer_learns_about_the_run_and_finds_their_name(viewport: dict[str, int]) -> None:
     async def check(tab: Any) -> None:

@@ -35,6 +35,7 @@ def write_rows(path: Path, answer: str) -> Path:
     return write_jsonl(path, [chat(f"hive {number}?", answer) for number in range(7)])
 
 
+@pytest.mark.slow
 def test_an_interrupted_training_continues_to_the_same_adapter(tmp_path: Path) -> None:
     data = write_rows(tmp_path / "rows.jsonl", "lazy dog")
     checks = write_jsonl(tmp_path / "checks.jsonl", [chat("hive 9?", "lazy dog")])

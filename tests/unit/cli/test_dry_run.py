@@ -52,6 +52,7 @@ def test_a_model_of_any_size_is_planned(tmp_path: Path) -> None:
     assert not any(tmp_path.iterdir())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("host_up", ["10mbit", "1gbit"])
 @pytest.mark.parametrize("num_peers", [1, 3, 20, 100])
 @pytest.mark.parametrize("config", [{}, MEDIUM], ids=["default", "medium"])
