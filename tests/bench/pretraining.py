@@ -6,8 +6,9 @@
     apart    four peers with a language each and a small model, beside DiLoCo in int8 and pooled;
              for two sets of languages
     plans    sparser deltas beside fewer experts; see `tests.bench.plans`
-    scaling  4 and 16 peers with a small model and 1,000 steps each, 16 on slow uplinks, and 4 with
-             12 that are a fifth as fast; beside one machine, and DiLoCo and data parallelism on 16
+    scaling  4, 16 and 32 peers with a small model and 1,000 steps each, 16 on slow uplinks, and 4
+             with 12 that are a fifth as fast; beside one machine, and DiLoCo and data parallelism
+             on 16
     long     like `rounds`, with 100 steps a round
     large    four peers with 1,000 steps each, and an MoE of 10 M parameters with a BPE tokenizer
 
@@ -16,7 +17,8 @@ The host has a fast uplink, and all else is as `decentra init` chooses. The swar
 are scored on their last weights or on the mean of their last rounds, whichever is better.
 
 The rivals' learning rates and DiLoCo's outer step are from sweeps with the small model, on
-validation rows. They were not tuned for the default model. `rounds` and `long` have:
+validation rows. With the default model and with 16 peers, DiLoCo gets the better of two settings.
+`rounds` and `long` have:
     loss_over_diloco         the swarm's final loss, as the mean over the seeds, over DiLoCo's
     times_fewer_steps        the steps of one machine with one peer's batch, over the steps of each
                              peer until `pull` gives that machine's final loss
@@ -87,11 +89,11 @@ APART_DILOCO_RATE = 0.008
 APART_POOLED_RATE = 0.004
 
 SCALING = Trial(25, plans.MODEL, num_steps=1000)
-SCALING_SEEDS_BY_PEERS = {4: SEEDS, 16: SEEDS[:1]}
+SCALING_SEEDS_BY_PEERS = {4: SEEDS, 16: SEEDS, 32: SEEDS[:1]}
 SCALING_RIVAL_PEERS = 16
 MIXED = replace(SCALING, num_peers=16, num_slow=12, slowdown=5, seed=SEEDS[0])
-# Two momenta tie with four peers, and the mean of more peers has less noise to amplify.
-SCALING_DILOCO = Rival(NESTEROV.format(0.7), 4, (0.006,))
+# These two settings almost tie with four peers.
+SCALING_DILOCOS = (Rival(NESTEROV.format(0.7), 4, (0.006,)), Rival(FOUR_PEER_DILOCO, 4, (0.008,)))
 DATA_PARALLEL = Rival(NO_OUTER_STEP, 4 * SCALING_RIVAL_PEERS, (0.02,), is_one_machine=True)
 ONE_MACHINE_RATES_BY_STEPS = {1000: 0.005, 2000: 0.005, 4000: 0.004, 8000: 0.0035, 16_000: 0.0025}
 
@@ -103,8 +105,8 @@ def rival_result_of(trial: Trial, folder: Path) -> Result:
 
 
 def diloco_beside(swarm: Result) -> Rival:
-    rate = DILOCO_RATE_FACTOR * swarm["learning_rate"]
-    return Rival(FOUR_PEER_DILOCO, 4, [float(f"{rate:.2g}")])
+    rate = swarm["learning_rate"]
+    return Rival(FOUR_PEER_DILOCO, 4, [rate, float(f"{DILOCO_RATE_FACTOR * rate:.2g}")])
 
 
 def steps_to_reach(loss: float, curve: Sequence[Sequence[float]]) -> float:
@@ -200,7 +202,8 @@ def compare_scaling(keep: Path) -> Result:
     )
 
     crowd = replace(SCALING, num_peers=SCALING_RIVAL_PEERS)
-    diloco = SCALING_DILOCO.best_result(crowd, keep)
+    dilocos = [rival.best_result(crowd, keep) for rival in SCALING_DILOCOS]
+    diloco = min(dilocos, key=lambda result: result["loss"])
     parallel = DATA_PARALLEL.best_result(crowd, keep)
     one_machine = {}
     for num_steps, rate in ONE_MACHINE_RATES_BY_STEPS.items():
