@@ -193,7 +193,9 @@ def compare_scaling(keep: Path) -> Result:
     """Returns the losses by the number of peers, with a home host, and with a slow majority."""
     losses_by_peers = {}
     for num_peers, seeds in SCALING_SEEDS_BY_PEERS.items():
-        trials = [replace(SCALING, num_peers=num_peers, seed=seed) for seed in seeds]
+        # A fast host lets all peers send in each round, and `plans.MODEL` only 16.
+        init = SCALING.init if num_peers <= plans.NUM_PEERS else small_model(plans.NUM_EXPERTS)
+        trials = [replace(SCALING, init=init, num_peers=num_peers, seed=seed) for seed in seeds]
         losses_by_peers[num_peers] = [result_of(trial, keep)["loss"] for trial in trials]
     loss_by_peers = {num_peers: fmean(losses) for num_peers, losses in losses_by_peers.items()}
     mixed = [result_of(MIXED, keep)]
