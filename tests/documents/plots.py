@@ -34,7 +34,8 @@ def plot_scaling(figures: dict[str, Any]) -> Figure:
     axes.plot(list(speedups), list(speedups.values()), "o-", label="decentra")
     axes.plot(16, scaling["parallel_speedup"], "^", label="data parallelism")
     axes.plot(16, scaling["diloco_speedup"], "s", label="DiLoCo")
-    axes.plot(16, scaling["home_host_speedup"], "v", label="decentra, host on a home link")
+    axes.plot(16, scaling["slow_links_speedup"], "P", label="decentra, slow uplinks")
+    axes.plot(16, scaling["home_host_speedup"], "v", label="decentra, slow uplinks and host")
     axes.plot(16, scaling["mixed_speedup"], "D", label="decentra, 4 fast and 12 slow peers")
     axes.set(xscale="log", yscale="log", xlabel="peers", ylabel="speed-up over one machine")
     ticks = [1, 2, 4, 8, 16, 32]
