@@ -10,10 +10,13 @@ import json
 import sys
 import time
 
-import hivemind
+import decentra.gossip  # noqa: F401 - hivemind's own `__init__` fails with torch 2.16
+
+# isort: split
 import torch
 from hivemind.averaging import DecentralizedAverager
 from hivemind.compression import Float16Compression
+from hivemind.dht import DHT
 
 ROUND_TIMEOUT_S = 300.0
 
@@ -28,7 +31,7 @@ def main() -> None:
     num_params, num_peers, num_rounds, index = map(int, sys.argv[1:5])
     address, *initial_peers = sys.argv[5:]
     torch.set_num_threads(1)
-    dht = hivemind.DHT(
+    dht = DHT(
         initial_peers=initial_peers, host_maddrs=[f"/ip4/{address}/tcp/0"], start=True
     )
     print(json.dumps({"maddr": str(dht.get_visible_maddrs()[0])}), flush=True)
