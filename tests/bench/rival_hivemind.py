@@ -32,7 +32,7 @@ def main() -> None:
     num_params, num_peers, num_rounds, index = map(int, sys.argv[1:5])
     address, *initial_peers = sys.argv[5:]
     torch.set_num_threads(1)
-    multiprocessing.set_start_method("fork")  # hivemind's processes cannot be pickled
+    multiprocessing.set_start_method("fork", force=True)  # its processes cannot be pickled
     dht = DHT(initial_peers=initial_peers, host_maddrs=[f"/ip4/{address}/tcp/0"], start=True)
     print(json.dumps({"maddr": str(dht.get_visible_maddrs()[0])}), flush=True)
     values = torch.randn(num_params, generator=torch.Generator().manual_seed(index))
