@@ -6,10 +6,10 @@ verdicts, warnings, revocations or self-reported texts. Those are in `organiser_
 
 import math
 from collections.abc import Mapping
+from importlib.metadata import version
 from itertools import chain
 from typing import Any
 
-from decentra import __version__
 from decentra.config import Manifest, RunKind
 from decentra.config.manifest import MODE_DESCRIPTIONS
 from decentra.errors import without_invites
@@ -100,7 +100,7 @@ def public_summary(
             "is_custom": manifest.kind is RunKind.CUSTOM,
             "uses_own_data": state.dataset is None,
             "judges_guests": state.judges_guests,
-            "version": __version__,
+            "version": version("decentra"),
         },
     }
 
