@@ -77,7 +77,19 @@ class TrainingError(DecentraError):
     """The trainer cannot continue, for example because its loss is no longer finite."""
 
 
-class OutOfMemory(TrainingError):
+class PlanFailed(TrainingError):
+    """The device plan does not work on this machine, and the process needs another one.
+
+    Attributes:
+        remedy: How to plan next, as a word of `job.FALLBACK_VARIABLE`, or None if nothing helps.
+    """
+
+    def __init__(self, message: str, remedy: str | None) -> None:
+        super().__init__(message)
+        self.remedy = remedy
+
+
+class OutOfMemory(PlanFailed):
     """The device ran out of memory with the chosen memory plan.
 
     Attributes:
@@ -85,7 +97,7 @@ class OutOfMemory(TrainingError):
     """
 
     def __init__(self, message: str, fallback: int | None) -> None:
-        super().__init__(message)
+        super().__init__(message, None if fallback is None else str(fallback))
         self.fallback = fallback
 
 

@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Sequence
 from itertools import pairwise
 
+lazy import platformdirs
 lazy import psutil
 
 from decentra.errors import without_escapes
@@ -184,6 +185,15 @@ def use_fallback_home(arguments: Sequence[str]) -> None:
             file=sys.stderr,
         )
     os.environ["HOME"] = home
+
+
+def keep_compiled_kernels() -> None:
+    """Moves the cache of `torch.compile` out of the temporary folder, which services empty.
+
+    Call it after `use_fallback_home`, and before torch is imported.
+    """
+    folder = platformdirs.user_cache_path("decentra") / "torchinductor"
+    os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(folder))
 
 
 def _dir_option(arguments: Sequence[str]) -> str | None:

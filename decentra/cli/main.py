@@ -62,6 +62,8 @@ def run() -> int:
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     # Some architectures use operators that Apple's GPUs lack. torch reads this when it is imported.
     os.environ.setdefault("PYTORCH_ENABLE_MPS_FALLBACK", "1")
+    # Keeps fused multiply-adds in compiled kernels. Triton warns if this is not set.
+    os.environ.setdefault("TRITON_DEFAULT_FP_FUSION", "1")
     # hivemind creates locks at import time. With any other start method they are named semaphores,
     # which Python reports as leaked if the process ends with `os._exit` or a signal.
     multiprocessing.set_start_method("fork", force=True)
@@ -77,6 +79,7 @@ def run() -> int:
     try:
         if not environment.is_usable_home(os.path.expanduser("~")):
             environment.use_fallback_home(sys.argv)
+        environment.keep_compiled_kernels()
         # In this mode, Typer returns the code of a `typer.Exit`.
         result = app(prog_name="decentra", standalone_mode=False)
         streams.flush_stdout()

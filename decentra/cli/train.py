@@ -31,7 +31,7 @@ from decentra.cli.organising.init import (
 )
 from decentra.cli.output import print_json, print_note
 from decentra.data.files import check_locations
-from decentra.errors import ConfigError, OutOfMemory
+from decentra.errors import ConfigError, PlanFailed
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
 lazy from decentra.config import PeerConfig, parse_config, parse_settings
@@ -148,7 +148,7 @@ def train(
         files[EMBEDDINGS_FILE] = embed_questions(SentenceEncoder(encoder), data, peer.columns)
     try:
         report = train_standalone(target, recipe, peer, files)
-    except OutOfMemory as error:
+    except PlanFailed as error:
         restart_with_fallback(error, sys.argv[1:])
     if embed:
         print_note(EMBEDDINGS_WARNING)

@@ -1,14 +1,13 @@
 """Benchmarks a training step of an MoE model, for `decentra doctor --train`.
 
 The benchmark compares decentra's MoE layers with the transformers implementation and with a plain
-matrix multiplication. It also times each strategy for batching the expert matmuls: `Loop`,
-`Tiles` and `Grouped`.
+matrix multiplication. It also times each way of grouping the expert matmuls that the device has.
 
 Shape suffixes: B is the batch size and T is the sequence length.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from functools import partial
 
@@ -24,16 +23,15 @@ from decentra.models.building import replace_experts
 from decentra.models.hf.architecture import get_embedding
 from decentra.models.moe.experts import expert_layers, named_projections
 from decentra.models.moe.frozen import FrozenStorage
-from decentra.models.moe.grouped import Grouped, Grouping, Loop, Tiles
+from decentra.models.moe.grouped import Grouping, Loop
 from decentra.runs.creating.defaults import LORA_RANK
-from decentra.runtime.devices import has_grouped_kernel
 
 NUM_EXPERTS = 128
 NUM_STEPS = 3  # The fastest step is reported.
 GPU_TYPES = ("cuda", "xpu", "mps")
 GPU_WIDTH = 768  # At this width, the two models use about 1 GB.
 CPU_WIDTH = 64
-# On a GPU, the automatic choice of strategy can differ between these two batch sizes.
+# On a GPU, the fastest grouping can differ between these two batch sizes.
 BATCH_ROWS = (2, 8)
 PRODUCT_WIDTHS = 5  # Side length of the reference matmul, as a multiple of the hidden size.
 
@@ -75,8 +73,7 @@ def time_mixture(device: torch.device, dtype: torch.dtype) -> list[Finding]:
         f"{model_ms:.0f} ms with adapters, and {reference_ms:.0f} ms in transformers without "
         "adapters"
     )
-    has_kernel = dtype == torch.bfloat16 and has_grouped_kernel(device)
-    groupings: list[type[Grouping]] = [Loop, Tiles, Grouped] if has_kernel else [Loop, Tiles]
+    groupings = next(iter(expert_layers(model).values())).usable_groupings(device, dtype)
     timings = "; ".join(_time_groupings(model, tokens_BT, groupings) for tokens_BT in batches)
     matrix = torch.ones((PRODUCT_WIDTHS * width,) * 2, device=device, dtype=dtype)
     return [
@@ -87,13 +84,13 @@ def time_mixture(device: torch.device, dtype: torch.dtype) -> list[Finding]:
 
 
 def _time_groupings(
-    model: PreTrainedModel, tokens_BT: Tensor, groupings: list[type[Grouping]]
+    model: PreTrainedModel, tokens_BT: Tensor, groupings: Sequence[type[Grouping]]
 ) -> str:
     times = []
-    for grouping in (*groupings, None):
+    for grouping in groupings:
         _set_grouping(model, grouping)
-        name = "with automatic selection" if grouping is None else f"with {grouping.__name__}"
-        times.append(f"{1000 * _min_duration_s(partial(_step, model, tokens_BT)):.0f} ms {name}")
+        duration_s = _min_duration_s(partial(_step, model, tokens_BT))
+        times.append(f"{1000 * duration_s:.0f} ms with {grouping.__name__}")
     return f"{tokens_BT.numel()} tokens take {', '.join(times)}"
 
 

@@ -10,8 +10,8 @@ from typing import Literal
 
 from decentra.config import Manifest, ModelSize
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS
-from decentra.models.head_loss import CPU_CHUNK_LOGITS, DEVICE_CHUNK_LOGITS
 from decentra.models.muon import CPU_BATCH_ELEMENTS, DEVICE_BATCH_ELEMENTS
+from decentra.models.output_head import CPU_CHUNK_LOGITS, DEVICE_CHUNK_LOGITS
 from decentra.runtime.units import format_gib
 
 FLOAT_BYTES = 4
@@ -29,6 +29,7 @@ MUON_COPIES = 4.0  # Temporary copies of one batch of matrices, while Muon ortho
 SIDECAR_COPIES = 2.0  # The global weights, and buffers that receive the trainer's local weights.
 LOGITS_COPIES = 3.0  # Logits, softmax output and softmax gradient.
 SCORES_COPIES = 2.5  # Temporary copies of one layer's attention scores (estimated).
+EAGER_SCORES_COPIES = 2.0  # Without SDPA, a layer also keeps capped scores or a 16-bit softmax.
 PREFETCHED_LAYERS = 2  # The device holds this many layers of offloaded experts.
 # Temporary bytes per expert weight in a layer. One projection is dequantized to 16 bits at a time,
 # and the larger one (gate and up) has two thirds of the weights.
@@ -43,6 +44,7 @@ COMPILED_ACTIVATION_BYTES = 2.2  # Measured likewise: 1.5 for Llama, 1.9 for Qwe
 KEPT_LOGIT_BYTES = 4.0  # The compiled loss has the logits and their gradient in 16 bits.
 HEAP_FACTOR = 1.5  # Overhead from CPU heap fragmentation caused by activations.
 
+Precision = Literal["fp32", "bf16", "fp16"]
 Place = Literal["device", "host", "disk"]
 
 
@@ -57,13 +59,15 @@ class Workload:
         place: Where frozen experts are stored: on the device, in CPU memory ("host") or on disk.
             Without an accelerator, "device" means CPU memory.
         is_checkpointed: Whether activation checkpointing is enabled.
-        has_accelerator: Whether the peer computes in 16 bits on a device with dedicated memory.
+        has_accelerator: Whether the peer computes on a device with dedicated memory.
+        precision: The compute dtype. Default: 16 bits on an accelerator, and fp32 on a CPU.
         num_shards: Number of ranks across which FSDP2 shards the weights. The frozen base experts
             of an adapter are not sharded.
         is_replicated: Whether DDP is used, which stores a second copy of the gradients in buckets.
         num_local_ranks: Number of ranks that share this machine's CPU memory.
         scores_per_token: Number of attention scores stored per head and token. This is the
             sequence length, or 0 with flash attention.
+        has_eager_attention: Whether the model computes attention without SDPA.
         is_compiled: Whether the blocks and the pretraining loss are compiled.
     """
 
@@ -73,16 +77,24 @@ class Workload:
     place: Place = "device"
     is_checkpointed: bool = False
     has_accelerator: bool = False
+    precision: Precision | None = None
     num_shards: int = 1
     is_replicated: bool = False
     num_local_ranks: int = 1
     scores_per_token: int = 0
+    has_eager_attention: bool = False
     is_compiled: bool = False
+
+    @property
+    def is_half(self) -> bool:
+        """Whether matmuls are computed in 16 bits."""
+        return self.has_accelerator if self.precision is None else self.precision != "fp32"
 
     @property
     def keeps_logits(self) -> bool:
         """Whether the pretraining loss stores a micro-batch's logits instead of chunking them."""
-        return self.is_compiled and self.has_accelerator and not self.is_checkpointed
+        is_half_gpu = self.has_accelerator and self.is_half
+        return self.is_compiled and is_half_gpu and not self.is_checkpointed
 
 
 @dataclass(frozen=True)
@@ -121,8 +133,8 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
         values_per_token = size.num_layers * size.hidden_size + 2 * size.layer_activations
     else:
         values_per_token = size.num_layers * size.layer_activations
-    value_bytes = FLOAT_BYTES * HEAP_FACTOR
-    if workload.has_accelerator:
+    value_bytes = FLOAT_BYTES * (1 if workload.has_accelerator else HEAP_FACTOR)
+    if workload.has_accelerator and workload.is_half:
         kept_bytes = (
             COMPILED_ACTIVATION_BYTES if workload.is_compiled else AUTOCAST_ACTIVATION_BYTES
         )
@@ -130,7 +142,8 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
     layers_bytes = workload.step_tokens * value_bytes * values_per_token
     num_scores = workload.step_tokens * size.num_heads * workload.scores_per_token
     num_kept_layers = 1 if workload.is_checkpointed else size.num_layers
-    scores_bytes = FLOAT_BYTES * (num_kept_layers + SCORES_COPIES) * num_scores
+    kept_copies = num_kept_layers * (EAGER_SCORES_COPIES if workload.has_eager_attention else 1)
+    scores_bytes = FLOAT_BYTES * (kept_copies + SCORES_COPIES) * num_scores
     return layers_bytes + _logits_bytes(manifest, workload) + scores_bytes
 
 
@@ -158,7 +171,7 @@ def _working_copy_bytes(manifest: Manifest, workload: Workload) -> float:
     num_experts_weights = share * size.trainable_experts
     if workload.is_checkpointed:
         num_experts_weights /= size.num_layers
-    if not workload.has_accelerator:
+    if not workload.is_half:
         return FLOAT_BYTES * num_experts_weights
     return 2.0 * (num_experts_weights + size.trainable_dense)
 
@@ -218,7 +231,8 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
     if workload.has_accelerator:
         num_copies = 1 if manifest.is_adapter else UNPACKED_FULL_COPIES
         layer_parameters = size.expert_parameters / size.num_layers
-        trainer_bytes += num_copies * UNPACKED_BYTES_PER_WEIGHT * layer_parameters
+        unpacked_bytes = UNPACKED_BYTES_PER_WEIGHT * (1 if workload.is_half else 2)
+        trainer_bytes += num_copies * unpacked_bytes * layer_parameters
     host_bytes = frozen_bytes if workload.place == "host" else 0.0
     if workload.has_accelerator:
         return Memory(trainer_bytes + DEVICE_CONTEXT_BYTES, host_bytes)
@@ -290,7 +304,7 @@ def _building_bytes(manifest: Manifest, workload: Workload) -> float:
 
 def frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
     """Returns the size of the frozen dense weights, which are never quantized in an MoE model."""
-    compute_bytes = 2 if workload.has_accelerator else FLOAT_BYTES
+    compute_bytes = 2 if workload.is_half else FLOAT_BYTES
     if size.expert_parameters:
         return compute_bytes * size.dense_parameters
     if workload.bits >= 16:

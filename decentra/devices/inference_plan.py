@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from decentra.config import ModelSize
-from decentra.devices.footprint import BYTES_PER_WEIGHT, Workload, frozen_dense_bytes
-from decentra.devices.plan import Machine, Precision, choose_precision, possible_bits
+from decentra.devices.footprint import BYTES_PER_WEIGHT, Precision, Workload, frozen_dense_bytes
+from decentra.devices.plan import Machine, choose_precision, possible_bits
 from decentra.errors import ConfigError
 from decentra.runtime.units import format_gib
 
@@ -81,6 +81,6 @@ def _first_fitting(
 
 
 def _needed_bytes(size: ModelSize, plan: InferencePlan) -> float:
-    idle = Workload(0, 0, plan.bits, has_accelerator=plan.device != "cpu")
+    idle = Workload(0, 0, plan.bits, has_accelerator=plan.device != "cpu", precision=plan.precision)
     expert_bytes = 0 if plan.is_on_disk else size.expert_parameters * BYTES_PER_WEIGHT[plan.bits]
     return (frozen_dense_bytes(size, idle) + expert_bytes) / MAX_WEIGHTS_FRACTION

@@ -34,6 +34,7 @@ from decentra.config.sft import MAX_SEQUENCE_TOKENS
 from decentra.devices.footprint import (
     Memory,
     Place,
+    Precision,
     Workload,
     activation_bytes,
     default_batch,
@@ -43,16 +44,17 @@ from decentra.devices.footprint import (
 )
 from decentra.devices.forecast import USABLE_DEVICE_FRACTION
 from decentra.errors import ConfigError, NotEnoughMemory
+from decentra.models.hf.attention import has_eager_attention
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import format_gib
 
-Precision = Literal["fp32", "bf16", "fp16"]
 Strategy = Literal["single", "ddp", "fsdp"]
 
 # The fraction of free memory that activations may take if it has other uses.
 # See `_can_keep_activations`.
 MAX_ACTIVATIONS_FRACTION = 0.25
 MIN_EFFICIENT_TOKENS = 2048  # Prefer activation checkpointing to micro-batches with fewer tokens.
+MIN_CPU_BF16_WIDTH = 512  # In a narrower model, the casts cost about as much as bf16 saves.
 MIN_PEER_FRACTION = 0.6  # Skip GPUs with less free memory than this, relative to the best GPU.
 
 
@@ -66,12 +68,14 @@ class Machine:
         visibility: The environment variables that restrict the visible devices, such as
             CUDA_VISIBLE_DEVICES, or an empty string.
         problems: For each accelerator that is present but cannot be used, the reason.
+        cpu_has_bf16: Whether the CPU has instructions for bf16 matmuls.
     """
 
     free_bytes: int
     accelerators: tuple[Accelerator, ...] = ()
     visibility: str = ""
     problems: tuple[str, ...] = ()
+    cpu_has_bf16: bool = False
 
 
 @dataclass(frozen=True)
@@ -82,6 +86,9 @@ class PlanRequest:
         device: "auto", "cpu", a type such as "cuda" or "mps", or one device such as "cuda:1".
         bits: Bit width of frozen weights. This overrides the run's setting and is used even if
             the model is not expected to fit in memory.
+        precision: Compute dtype for matrix multiplications.
+        has_eager_attention: Whether the model computes attention without SDPA. By default, this is
+            known only if the manifest has the model's configuration.
         num_experts: Number of experts that this peer trains.
         batch_size: Number of examples per rank and step.
         length: Maximum sequence length in tokens.
@@ -97,6 +104,8 @@ class PlanRequest:
 
     device: str = "auto"
     bits: int | None = None
+    precision: Precision | None = None
+    has_eager_attention: bool | None = None
     num_experts: int | None = None
     batch_size: int | None = None
     length: int | None = None
@@ -128,6 +137,7 @@ class DevicePlan:
         max_held_experts: Maximum number of trainable experts that fit with this plan, including
             experts taken over from other peers.
         max_row_tokens: The longest sequences that fit in memory with this configuration.
+        fits_uncompiled: Whether the plan also fits in memory if `torch.compile` fails.
     """
 
     devices: tuple[str, ...]
@@ -141,6 +151,7 @@ class DevicePlan:
     fallback: int | None = None
     max_held_experts: int | None = None
     max_row_tokens: int | None = None
+    fits_uncompiled: bool = True
 
     @property
     def device(self) -> str:
@@ -167,6 +178,7 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
             requested bit width or strategy, or no configuration fits in memory.
     """
     accelerators = choose_accelerators(machine, request)
+    request = _complete(request, manifest, machine, accelerators)
     free = _free_memory(machine, accelerators)
     candidates = list(_candidates(manifest, request, accelerators, free))
     if not candidates:
@@ -211,8 +223,10 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
     numbers = (
         number for number, candidate in enumerate(fallbacks, start=1) if candidate in smaller_plans
     )
+    uncompiled = replace(plan, workload=replace(plan.workload, is_compiled=False))
     return replace(
         plan,
+        fits_uncompiled=uncompiled == plan or _fits(manifest, uncompiled, free, accelerators),
         reasons=tuple(filter(None, reasons)),
         fallback=next(numbers, None),
         max_held_experts=_count_fitting_experts(manifest, plan, free, accelerators),
@@ -255,6 +269,7 @@ def _count_fitting_experts(
 def best_workload(machine: Machine, manifest: Manifest, request: PlanRequest) -> Workload | None:
     """Returns the most preferred workload that fits on a machine, or None if nothing fits."""
     accelerators = choose_accelerators(machine, request)
+    request = _complete(request, manifest, machine, accelerators)
     free = _free_memory(machine, accelerators)
     for plan in _candidates(manifest, request, accelerators, free):
         if _fits(manifest, plan, free, accelerators):
@@ -383,6 +398,21 @@ def choose_precision(accelerators: Sequence[Accelerator]) -> Precision:
     return "bf16" if all(accelerator.has_bf16 for accelerator in accelerators) else "fp16"
 
 
+def _complete(
+    request: PlanRequest, manifest: Manifest, machine: Machine, accelerators: list[Accelerator]
+) -> PlanRequest:
+    """Returns the request with its precision and kind of attention."""
+    is_wide = manifest.model.size.hidden_size >= MIN_CPU_BF16_WIDTH
+    wants_32_bits = (request.bits or manifest.model.bits) == 32
+    precision = choose_precision(accelerators)
+    if not accelerators and machine.cpu_has_bf16 and is_wide and not wants_32_bits:
+        precision = "bf16"
+    is_eager = request.has_eager_attention
+    if is_eager is None and (model_type := manifest.model.config.get("model_type")):
+        is_eager = has_eager_attention(str(model_type))
+    return replace(request, precision=request.precision or precision, has_eager_attention=is_eager)
+
+
 def compiles_by_default(manifest: Manifest, devices: Sequence[str]) -> bool:
     """Returns whether a peer compiles. A typical fine-tuning run is too short to repay the time."""
     return manifest.has_pretraining_loss and devices[0].startswith("cuda")
@@ -397,16 +427,22 @@ def _candidates(
     """Yields candidate plans in order of preference."""
     default_size, default_length = default_batch(manifest)
     batch_size = request.batch_size or default_size
-    length = request.length or default_length
+    multiple = max((accelerator.pad_to_multiple_of for accelerator in accelerators), default=1)
+    length = math.ceil((request.length or default_length) / multiple) * multiple
     num_ranks = request.num_ranks or max(1, len(accelerators))
     num_experts = manifest.experts_per_peer if request.num_experts is None else request.num_experts
-    has_fused_attention = all(accelerator.has_fused_attention for accelerator in accelerators)
+    has_fused_attention = not request.has_eager_attention and all(
+        accelerator.has_fused_attention for accelerator in accelerators
+    )
+    assert request.precision is not None
     devices = tuple(accelerator.device for accelerator in accelerators) or ("cpu",)
     is_compiled = request.is_compiled
     full_workload = Workload(
         num_experts,
         batch_size * length,
         has_accelerator=bool(accelerators),
+        precision=request.precision,
+        has_eager_attention=bool(request.has_eager_attention),
         num_local_ranks=request.num_local_ranks or len(accelerators) or num_ranks,
         scores_per_token=0 if has_fused_attention else length,
         is_compiled=compiles_by_default(manifest, devices) if is_compiled is None else is_compiled,
@@ -426,7 +462,7 @@ def _candidates(
             )
             plan = DevicePlan(
                 devices=devices,
-                precision=choose_precision(accelerators),
+                precision=request.precision,
                 strategy=strategy,
                 num_ranks=num_ranks,
                 batch_size=batch_size,
@@ -512,7 +548,10 @@ def allowed_bits(manifest: Manifest, request: PlanRequest, *, has_accelerator: b
     standalone training, 4 bits therefore require the run's setting or `request.bits`.
     """
     requested_bits = request.bits or manifest.model.bits
-    all_bits = possible_bits(manifest.model.size, requested_bits, has_accelerator=has_accelerator)
+    is_half = None if request.precision is None else request.precision != "fp32"
+    all_bits = possible_bits(
+        manifest.model.size, requested_bits, has_accelerator=has_accelerator, is_half=is_half
+    )
     if requested_bits is None and _needs_common_bits(manifest, request):
         return [bits for bits in all_bits if bits > 4]
     return all_bits
@@ -523,8 +562,14 @@ def _needs_common_bits(manifest: Manifest, request: PlanRequest) -> bool:
     return manifest.is_sensitive_to_bits and not request.is_standalone
 
 
-def possible_bits(size: ModelSize, bits: int | None, *, has_accelerator: bool) -> list[int]:
-    """Returns the candidate bit widths for frozen weights, highest first."""
+def possible_bits(
+    size: ModelSize, bits: int | None, *, has_accelerator: bool, is_half: bool | None = None
+) -> list[int]:
+    """Returns the candidate bit widths for frozen weights, highest first.
+
+    `is_half` says whether matmuls are computed in 16 bits. By default, only accelerators do that.
+    """
+    is_half = has_accelerator if is_half is None else is_half
     if size.possible_bits:  # The checkpoint is already quantized.
         if bits is not None and bits in size.possible_bits:
             return [bits]
@@ -533,10 +578,10 @@ def possible_bits(size: ModelSize, bits: int | None, *, has_accelerator: bool) -
         raise ConfigError("--bits 8 is only supported for MoE experts; use 32, 16 or 4")
     if bits:
         return [bits]
-    all_bits = [16, 8, 4] if has_accelerator else [32, 16, 8, 4]
+    all_bits = [16, 8, 4] if is_half else [32, 16, 8, 4]
     if size.expert_parameters:
         return all_bits
-    # A dense model stored in 16 bits also computes in 16 bits, which is many times slower on a CPU.
+    # A dense model that is stored in 16 bits also computes in 16 bits.
     return [all_bits[0], 4]
 
 
@@ -606,7 +651,8 @@ def describe_accelerator(accelerator: Accelerator) -> str:
 def _explain_precision(plan: DevicePlan) -> str:
     if plan.precision == "fp16":
         return "using fp16 with loss scaling, because the device would emulate bf16"
-    return "using bf16" if plan.precision == "bf16" else ""
+    is_plain_cpu = plan.precision == "fp32" and not plan.workload.has_accelerator
+    return "" if is_plain_cpu else f"using {plan.precision}"
 
 
 def _explain_strategy(plan: DevicePlan, request: PlanRequest) -> str:

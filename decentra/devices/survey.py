@@ -35,7 +35,7 @@ def read_machine(device: str = "auto") -> Machine:
             so that the error message can list them.
     """
     if device == "cpu":
-        return Machine(free_memory_bytes())
+        return Machine(free_memory_bytes(), cpu_has_bf16=devices.cpu_has_bf16())
     visible = devices.visible_devices()
     matching_devices = [name for name in visible if is_named(name, device)]
     accelerators = []
@@ -46,7 +46,13 @@ def read_machine(device: str = "auto") -> Machine:
         except RuntimeError as error:
             problems.append(f"{name} cannot be used: {str(error)[:600]}")
     visibility = devices.describe_visibility()
-    return Machine(free_memory_bytes(), tuple(accelerators), visibility, tuple(problems))
+    return Machine(
+        free_memory_bytes(),
+        tuple(accelerators),
+        visibility,
+        tuple(problems),
+        devices.cpu_has_bf16(),
+    )
 
 
 def plan_local_device(manifest: Manifest, request: PlanRequest) -> DevicePlan:
@@ -100,10 +106,10 @@ def plan_job(manifest: Manifest, request: PlanRequest) -> DevicePlan:
     local_stats = [
         machine.free_bytes,
         accelerator.free_bytes if accelerator else 0,
-        bool(accelerator and accelerator.has_bf16),
+        accelerator.has_bf16 if accelerator else machine.cpu_has_bf16,
     ]
     host_bytes, device_bytes, has_bf16 = ranks.minimum(local_stats)
-    machine = replace(machine, free_bytes=host_bytes)
+    machine = replace(machine, free_bytes=host_bytes, cpu_has_bf16=bool(has_bf16))
     if accelerator is not None:
         combined = replace(accelerator, free_bytes=device_bytes, has_bf16=bool(has_bf16))
         machine = replace(machine, accelerators=(combined,))

@@ -41,7 +41,7 @@ def check_accelerators() -> Finding:
         detail += (
             f"; Triton is disabled because it requires {' and '.join(triton.missing_build_tools())}"
         )
-        fix = "training may be faster with Triton; on Ubuntu: sudo apt install gcc python3-dev"
+        fix = f"training may be faster with Triton; on Ubuntu: {triton.INSTALL_BUILD_TOOLS}"
         return Finding("device", Level.WARN, detail, fix)
 
     detail = f"torch {torch.__version__} found no accelerator{granted}, so training uses the CPU"

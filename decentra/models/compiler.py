@@ -8,7 +8,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from decentra.runtime import activity
+from decentra.errors import PlanFailed
+from decentra.runtime import activity, job
 from decentra.runtime.devices import is_out_of_memory
 
 # The graphs per function. Each kind of layer in a model has its own, and so does a batch of one.
@@ -26,6 +27,8 @@ class Compiler:
 
     Attributes:
         failed: The functions that could not be compiled.
+        is_required: Whether a failure raises `PlanFailed` instead, because the uncompiled
+            functions would not fit in memory.
     """
 
     def __init__(self, backend: str | None = "inductor", mode: str | None = None) -> None:
@@ -33,6 +36,7 @@ class Compiler:
         self._mode = mode
         self._compiled: dict[Callable[..., Any], Callable[..., Any]] = {}
         self.failed: set[Callable[..., Any]] = set()
+        self.is_required = False
 
     def compiles(self, function: Callable[..., Any]) -> bool:
         """Returns whether `run` would compile `function`. Evaluation is not worth the time."""
@@ -53,6 +57,7 @@ class Compiler:
 
         Raises:
             CompileError: `function` cannot be compiled for these inputs, and has not run.
+            PlanFailed: The same, if `is_required`.
         """
         is_new = function not in self._compiled
         if is_new:
@@ -75,11 +80,13 @@ class Compiler:
         ) as error:
             if is_out_of_memory(error):
                 raise
+            cause = getattr(error, "inner_exception", error)
+            reason = str(cause).strip().partition("\n")[0][:300]
+            if self.is_required:
+                raise PlanFailed(f"torch.compile failed: {reason}", job.UNCOMPILED) from error
             if not self.failed:
-                cause = getattr(error, "inner_exception", error)
-                reason = str(cause).strip().partition("\n")[0]
                 activity.print_line(
-                    f"torch.compile failed, so training runs uncompiled and slower: {reason:.300}"
+                    f"torch.compile failed, so training runs uncompiled and slower: {reason}"
                 )
             self.failed.add(function)
             raise CompileError from error

@@ -18,6 +18,7 @@ from torch import Tensor
 lazy from torch.distributed.tensor import DTensor, Shard
 
 from decentra.models.sharing.sharding import is_sharded, local_part
+from decentra.runtime import devices
 
 MUON_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 NEWTON_SCHULZ_STEPS = 5
@@ -107,8 +108,7 @@ def iteration_dtype(device: torch.device) -> torch.dtype:
     """
     if device.type != "cpu":
         return torch.float16
-    features = torch.cpu.get_capabilities() if hasattr(torch.cpu, "get_capabilities") else {}
-    return torch.bfloat16 if features.get("avx512_bf16") else torch.float32
+    return torch.bfloat16 if devices.cpu_has_bf16() else torch.float32
 
 
 def _orthogonalize_fused(matrices_BOI: Tensor, num_fused: int) -> Tensor:

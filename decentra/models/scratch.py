@@ -16,10 +16,11 @@ lazy from transformers import CONFIG_MAPPING, PreTrainedConfig, PreTrainedModel
 
 from decentra.errors import ConfigError
 from decentra.models.building import CPU, EXACT, build_empty, load_tensors
-from decentra.models.head_loss import IGNORE_INDEX, HeadLoss
+from decentra.models.head_loss import HeadLoss
 from decentra.models.hf.meta_model import build_meta_model, check_is_causal_lm, config_from_bytes
 from decentra.models.moe import routers
 from decentra.models.moe.frozen import FrozenStorage
+from decentra.models.output_head import IGNORE_INDEX
 from decentra.models.random_weights import RandomWeights
 
 # A byte-level Qwen3-MoE with 1.45 M parameters.

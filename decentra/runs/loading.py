@@ -25,10 +25,10 @@ lazy from transformers import PreTrainedModel
 
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS
-from decentra.devices.footprint import Workload, peer_memory
+from decentra.devices.footprint import Precision, Workload, peer_memory
 from decentra.devices.forecast import describe_writes, forecast_resources
 from decentra.devices.inference_plan import plan_inference
-from decentra.devices.plan import DevicePlan, PlanRequest, Precision, compiles_by_default
+from decentra.devices.plan import DevicePlan, PlanRequest, compiles_by_default
 from decentra.devices.survey import plan_job, plan_local_device, read_machine
 from decentra.errors import ConfigError, IntegrityError, OutOfMemory
 from decentra.hub.files import TensorFiles
@@ -43,7 +43,6 @@ from decentra.models.hf.adapter_config import (
     load_adapter_config,
 )
 from decentra.models.hf.adapter_loading import load_single_adapter
-from decentra.models.hf.attention import repeat_key_heads
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.models.hf.meta_model import build_meta_model, load_model_config
 from decentra.models.hf.pretrained import (
@@ -55,6 +54,7 @@ from decentra.models.hf.pretrained import (
 )
 from decentra.models.moe.experts import named_projections
 from decentra.models.moe.frozen import FrozenStorage
+from decentra.models.overflow import OVERFLOW, watch_overflow
 from decentra.models.scratch import draw_weights
 from decentra.models.size import find_unsplittable_reason, measure_model_size
 from decentra.runs.size_check import max_adapter_parameters
@@ -77,7 +77,12 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
         ConfigError: The machine lacks the requested device, or the model does not fit.
     """
     job.normalise_environment()
-    request = replace(request, fallback=job.fallback())
+    fallback = job.fallback()
+    request = replace(request, fallback=fallback.number)
+    if fallback.is_uncompiled:
+        request = replace(request, is_compiled=False)
+    if fallback.is_fp32:
+        request = replace(request, precision="fp32")
     missing_tools = triton.missing_build_tools() if request.is_compiled is None else []
     if missing_tools:
         request = replace(request, is_compiled=False)
@@ -90,7 +95,7 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
     if missing_tools and compiles_by_default(manifest, plan.devices):
         reason = (
             f"training runs uncompiled and slower, because torch.compile needs "
-            f"{' and '.join(missing_tools)}; on Ubuntu: sudo apt install gcc python3-dev"
+            f"{' and '.join(missing_tools)}; on Ubuntu: {triton.INSTALL_BUILD_TOOLS}"
         )
         plan = replace(plan, reasons=(*plan.reasons, reason))
     if request.strategy and plan.num_ranks == 1:
@@ -275,7 +280,6 @@ def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **argumen
             "quantization_config is only supported for a dense model with an adapter; pass bits "
             "instead"
         )
-    _choose_attention(plan.precision)
     source = model_source(manifest, folder)
     storage = make_frozen_storage(plan.workload, folder)
     trains_dense = manifest.model.size.trainable_dense > 0 and not manifest.is_adapter
@@ -293,11 +297,6 @@ def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **argumen
         _load_frozen_tensors(model, folder)
     model.generation_config = load_generation_config(folder) or model.generation_config
     return add_run_adapter(model, manifest, folder) if manifest.is_adapter else model
-
-
-def _choose_attention(precision: Precision) -> None:
-    if precision == "fp16":  # a GPU without bf16 has no flash attention either
-        repeat_key_heads()
 
 
 def has_explicit_precision(arguments: Mapping[str, Any]) -> bool:
@@ -407,7 +406,6 @@ def _load_fitting(
             "slower. With fewer --bits, it may fit",
             stacklevel=2,
         )
-    _choose_attention(plan.precision)
     dtype = DTYPES[plan.precision]
     is_packed = plan.bits < 8 * dtype.itemsize or plan.is_on_disk
     if is_packed and may_quantize and not size.possible_bits:
@@ -415,10 +413,13 @@ def _load_fitting(
     folder = Path(tempfile.gettempdir()) if plan.is_on_disk else None
     # PEFT adds an adapter to the weights of fused experts, where 16 bits would round it away.
     loses_precision = adapts_experts and dtype != torch.float32
-    return load_base(
+    model = load_base(
         source,
         FrozenStorage(plan.bits, folder=folder),
         separates_experts=has_experts and (is_packed or loses_precision),
         device=devices.activate(plan.device),
         dtype=dtype,
     )
+    if plan.precision == "fp16":
+        watch_overflow(model, ConfigError(f"{OVERFLOW}. Use --bits 32, or a GPU with bf16"))
+    return model

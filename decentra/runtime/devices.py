@@ -34,7 +34,8 @@ _FIRST_DRIVERS = {13: 580}  # by the major version of CUDA
 _DRIVER_LIBRARY = "libcuda.so.1"
 _NO_GPU_ERRORS = (34, 100)  # CUDA_ERROR_STUB_LIBRARY and CUDA_ERROR_NO_DEVICE
 _FIRST_MACOS_WITH_BF16 = (14, 0)
-_CUDA_WITH_GROUPED_KERNEL = (9, 10)  # Hopper, and the data centre GPUs of Blackwell
+_DATA_CENTRE_CUDA = (9, 10)  # Hopper, and the data centre GPUs of Blackwell
+_CUDNN_PADDING_TOKENS = 128  # TRL's "auto" padding on those GPUs, where SDPA uses cuDNN
 _ROCM_WITHOUT_BF16 = ("gfx8", "gfx900", "gfx906", "gfx10")  # before CDNA and RDNA 3
 # Only some backends have a dedicated exception type, so the error message is matched as well.
 _OUT_OF_MEMORY_SIGNS = ("out of memory", "allocate memory", "_ALLOC_FAILED", "Invalid buffer size")
@@ -51,6 +52,7 @@ class Accelerator:
         has_bf16: Whether the device supports bf16. Emulated support counts only on a Mac.
         shares_memory: Whether the device uses the machine's main memory, as on a Mac.
         is_rocm: Whether the device is an AMD GPU.
+        pad_to_multiple_of: TRL pads the length of each batch to a multiple of this.
     """
 
     device: str
@@ -59,6 +61,7 @@ class Accelerator:
     has_bf16: bool = True
     shares_memory: bool = False
     is_rocm: bool = False
+    pad_to_multiple_of: int = 1
 
     @property
     def has_fused_attention(self) -> bool:
@@ -157,7 +160,17 @@ def read_accelerator(device: str) -> Accelerator:
     free_bytes, _total_bytes = torch.accelerator.get_memory_info(parsed.index)
     shares_memory = bool(getattr(properties, "is_integrated", False))
     is_rocm = bool(torch.version.hip)
-    return Accelerator(device, properties.name, free_bytes, has_bf16, shares_memory, is_rocm)
+    is_padded = parsed.type == "cuda" and not is_rocm and properties.major in _DATA_CENTRE_CUDA
+    padding = _CUDNN_PADDING_TOKENS if is_padded else 1
+    return Accelerator(
+        device, properties.name, free_bytes, has_bf16, shares_memory, is_rocm, padding
+    )
+
+
+def cpu_has_bf16() -> bool:
+    """Returns whether the CPU has instructions for bf16 matmuls. Others emulate them slowly."""
+    features = torch.cpu.get_capabilities() if hasattr(torch.cpu, "get_capabilities") else {}
+    return bool(features.get("avx512_bf16"))  # every CPU with AMX has it too
 
 
 def _check_cuda_kernels(name: str, capability: tuple[int, int]) -> None:
@@ -250,7 +263,7 @@ def has_grouped_kernel(device: torch.device) -> bool:
     if device.type != "cuda" or torch.version.hip:
         return False
     major, _minor = torch.cuda.get_device_capability(device)
-    return major in _CUDA_WITH_GROUPED_KERNEL
+    return major in _DATA_CENTRE_CUDA
 
 
 def pin(on_host: Tensor, device: torch.device) -> None:
@@ -271,6 +284,13 @@ def pin(on_host: Tensor, device: torch.device) -> None:
         return
     unpin = weakref.finalize(on_host, lambda: runtime.cudaHostUnregister(storage.data_ptr()))
     unpin.atexit = False
+
+
+def upload(on_host: Tensor, device: torch.device) -> Tensor:
+    """Copies a small tensor to the device. On CUDA, the CPU does not wait for earlier kernels."""
+    if device.type != "cuda" or not on_host.is_cpu:
+        return on_host.to(device)
+    return on_host.pin_memory().to(device, non_blocking=True)
 
 
 @cache

@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 lazy import torch
 lazy import torch.distributed as dist
@@ -26,10 +26,12 @@ lazy from decentra.runtime.ranks import RANK_TIMEOUT, Ranks, lost_rank_error
 # The private directory of a job started by `decentra join`. The ranks rendezvous through a file in
 # this directory instead of a TCP port.
 FOLDER_VARIABLE = "DECENTRA_JOB_FOLDER"
-# Ranks pass messages ("notes") to their launcher as files in that directory. After an out-of-memory
-# error, this note contains the number of the fallback plan (alternative device settings) to try.
+# Ranks pass messages ("notes") to their launcher as files in that directory. After a device plan
+# has failed, this note contains the next value of `FALLBACK_VARIABLE`.
 FALLBACK_NOTE = "fallback"
-FALLBACK_VARIABLE = "DECENTRA_FALLBACK"  # passes that number to the restarted ranks
+FALLBACK_VARIABLE = "DECENTRA_FALLBACK"  # tells a restarted process what to avoid; see `Fallback`
+UNCOMPILED = "uncompiled"
+FP32 = "fp32"
 MEETING_POLL_S = 0.05
 DISCONNECT_TIMEOUT_S = 10.0
 # Each of these makes a process a rank for `accelerate.PartialState` or for this module.
@@ -96,18 +98,47 @@ def num_local_ranks() -> int:
     return int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
 
 
-def fallback() -> int | None:
-    """Returns the fallback plan number requested after an out-of-memory error, or None.
+class Fallback(NamedTuple):
+    """What earlier processes have learnt from failed device plans.
+
+    Attributes:
+        number: The `DevicePlan.fallback` of the last plan that ran out of memory.
+        is_uncompiled: Whether `torch.compile` has failed.
+        is_fp32: Whether the model overflows in fp16.
+    """
+
+    number: int | None = None
+    is_uncompiled: bool = False
+    is_fp32: bool = False
+
+
+def fallback() -> Fallback:
+    """Parses `FALLBACK_VARIABLE`, which lists the remedies so far, such as "uncompiled,2".
 
     Raises:
-        ConfigError: The environment variable is not a positive integer.
+        ConfigError: The variable has an unknown word.
     """
-    number = os.environ.get(FALLBACK_VARIABLE)
-    if not number:
-        return None
-    if not number.isdecimal() or int(number) == 0:
-        raise ConfigError(f"{FALLBACK_VARIABLE}: expected a positive integer, got {number[:40]!r}")
-    return int(number)
+    words = _remedies()
+    numbers = [word for word in words if word not in (UNCOMPILED, FP32)]
+    for number in numbers:
+        if not number.isdecimal() or int(number) == 0:
+            raise ConfigError(
+                f"{FALLBACK_VARIABLE}: expected a positive integer, {UNCOMPILED} or {FP32}, "
+                f"got {number[:40]!r}"
+            )
+    return Fallback(max(map(int, numbers), default=None), UNCOMPILED in words, FP32 in words)
+
+
+def add_remedy(remedy: str) -> str:
+    """Returns the value of `FALLBACK_VARIABLE` for the next process.
+
+    An earlier number is dropped, because it belongs to the plans from before the remedy.
+    """
+    return ",".join([*(word for word in _remedies() if not word.isdecimal()), remedy])
+
+
+def _remedies() -> list[str]:
+    return os.environ.get(FALLBACK_VARIABLE, "").replace(",", " ").split()
 
 
 def write_note(name: str, text: str) -> bool:

@@ -12,6 +12,9 @@ import sysconfig
 from importlib.util import find_spec
 from pathlib import Path
 
+# The headers must be those of the running Python, which need not be the distribution's default.
+INSTALL_BUILD_TOOLS = f"sudo apt install gcc python{sysconfig.get_python_version()}-dev"
+
 
 def missing_build_tools() -> list[str]:
     """Returns the build tools that Triton requires and that are not installed."""
@@ -28,6 +31,11 @@ def hide_unusable_triton() -> None:
     """Makes Triton appear uninstalled if build tools are missing. Call before importing torch."""
     if "triton" not in sys.modules and find_spec("triton") and missing_build_tools():
         sys.modules["triton"] = None  # type: ignore[assignment]
+
+
+def has_triton(device_type: str) -> bool:
+    """Returns whether libraries can run Triton kernels on this type of device."""
+    return device_type in ("cuda", "xpu") and not is_triton_hidden() and bool(find_spec("triton"))
 
 
 def is_triton_hidden() -> bool:

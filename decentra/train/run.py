@@ -29,10 +29,10 @@ from decentra.config.formats import describe_missing_feature
 from decentra.config.peer import NO_EVAL_DATA, EarlierData
 from decentra.config.sft import MAX_SEQUENCE_TOKENS, SFT_BATCH_SIZE, SFT_MAX_LENGTH
 from decentra.data.rows import check_is_one_split
+from decentra.devices.footprint import Precision
 from decentra.devices.plan import (
     DevicePlan,
     PlanRequest,
-    Precision,
     Strategy,
     choose_accelerators,
     choose_precision,
@@ -44,7 +44,7 @@ from decentra.hub.download import download_weights, resolve_model
 from decentra.hub.sanitiser import PARENTS_FILE
 from decentra.models.ancestry.record import Ancestry
 from decentra.models.hf.architecture import count_positions, limit_length
-from decentra.models.hf.attention import check_can_pack
+from decentra.models.hf.attention import check_can_pack, read_eager_attention
 from decentra.models.hf.meta_model import build_meta_model, load_model_config
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, find_tokenizer_differences, load_tokenizer
 from decentra.protocol.auth.invite import is_invite
@@ -71,7 +71,7 @@ from decentra.runs.peer_state import state_dir
 from decentra.runs.run_dir import RunDir, read_invite
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
-from decentra.runtime import activity, libraries
+from decentra.runtime import activity, job, libraries
 from decentra.runtime.ranks import Ranks
 from decentra.runtime.system import create_private_dir
 from decentra.train.rows.encoding import RowEncoder, make_encoder
@@ -391,6 +391,8 @@ class Run:
         request = PlanRequest(
             device="cpu" if overrides.get("use_cpu") else device,
             bits=bits,
+            precision=_requested_precision(overrides),
+            has_eager_attention=read_eager_attention(self.folder),
             num_experts=num_experts or None,
             batch_size=arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE),
             length=length or self.manifest.max_length,
@@ -438,22 +440,27 @@ class Run:
         arguments = self._merge_arguments(rows, overrides)
         if plan is None:
             machine = read_machine("cpu" if overrides.get("use_cpu") else "auto")
-            precision = choose_precision(choose_accelerators(machine, PlanRequest()))
-            is_checkpointed = (
-                precision != "fp32" and self._required_checkpointing(overrides) is None
-            )
+            accelerators = choose_accelerators(machine, PlanRequest())
+            has_accelerator = bool(accelerators)
+            precision = _requested_precision(overrides) or choose_precision(accelerators)
+            is_checkpointed = has_accelerator and self._required_checkpointing(overrides) is None
         else:
-            precision = plan.precision
+            has_accelerator = plan.workload.has_accelerator
+            precision = _requested_precision(overrides) or plan.precision
+            if job.fallback().is_fp32:
+                precision = "fp32"
             is_checkpointed = plan.workload.is_checkpointed
             num_micro_batches = plan.batch_size // plan.even_micro_batch_size
             arguments[_BATCH_SIZE] = plan.even_micro_batch_size
             arguments[_ACCUMULATION] = arguments.get(_ACCUMULATION, 1) * num_micro_batches
+            if job.fallback().is_uncompiled:
+                arguments["torch_compile"] = False
             arguments = _STRATEGY_ARGUMENTS[plan.strategy] | arguments
         if not any(key in overrides for key in _CHECKPOINTING_KEYS):
             arguments["activation_checkpointing"] = is_checkpointed
         batch_size = arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE)
         arguments.setdefault("per_device_eval_batch_size", batch_size)
-        return _precision_arguments(precision, overrides) | arguments
+        return _device_arguments(has_accelerator) | arguments | _precision_arguments(precision)
 
     def _merge_arguments(self, rows: Dataset, overrides: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments that do not depend on the machine."""
@@ -492,14 +499,25 @@ def _needs_row_isolation(rows: Dataset, arguments: Mapping[str, Any]) -> bool:
     return bool(arguments.get("packing")) and arguments.get("packing_strategy") != "wrapped"
 
 
-def _precision_arguments(precision: Precision, overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the `SFTConfig` defaults for a precision. fp32 implies training on a CPU."""
-    has_user_choice = overrides.get("bf16") or overrides.get("fp16")
+def _requested_precision(overrides: Mapping[str, Any]) -> Precision | None:
+    """Returns the precision that a peer's `bf16` and `fp16` arguments select, if any."""
+    if overrides.get("bf16") and overrides.get("fp16"):
+        raise ConfigError("sft: set only one of bf16 and fp16")
+    if overrides.get("bf16"):
+        return "bf16"
+    if overrides.get("fp16"):
+        return "fp16"
+    return "fp32" if overrides.get("bf16") is False else None
+
+
+def _precision_arguments(precision: Precision) -> dict[str, Any]:
+    return {"bf16": precision == "bf16", "fp16": precision == "fp16"}
+
+
+def _device_arguments(has_accelerator: bool) -> dict[str, Any]:
     return {
-        "use_cpu": precision == "fp32",
-        "bf16": precision == "bf16" and not has_user_choice,
-        "fp16": precision == "fp16" and not has_user_choice,
-        "pad_to_multiple_of": None if precision == "fp32" else "auto",  # padding slows down a CPU
+        "use_cpu": not has_accelerator,
+        "pad_to_multiple_of": "auto" if has_accelerator else None,  # padding slows down a CPU
         "dataloader_pin_memory": False,  # token batches are too small to benefit
     }
 

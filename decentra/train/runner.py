@@ -116,11 +116,13 @@ def train_with_progress(trainer: SwarmTrainer, describe: Callable[[], Iterable[s
     """Runs a trainer, and prints the step, the loss and the output of `describe` to stderr.
 
     Raises:
-        OutOfMemory: The device ran out of memory during a step.
+        PlanFailed: The device ran out of memory, or the plan failed in another way.
     """
     trainer.remove_callback(PrinterCallback)  # it prints dictionaries to stdout
     trainer.add_callback(_ProgressPrinter(describe, trainer.first_step))
     assert trainer.plan is not None
+    if not trainer.plan.fits_uncompiled:
+        trainer.compiler.is_required = True
     with map_out_of_memory(trainer.plan):
         trainer.train()
 
@@ -153,7 +155,7 @@ def run_recipe(
         restart_options: The options for starting a new sidecar if this one is killed.
 
     Raises:
-        OutOfMemory: The device ran out of memory while loading the model or during a step.
+        PlanFailed: The device ran out of memory, or the plan failed in another way.
         DecentraError: The peer cannot train, or its sidecar has failed.
     """
     signals = _SignalHandler()

@@ -11,12 +11,15 @@ A row is one training example. ARCHITECTURE.md lists the order of a step.
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from functools import cached_property, partial
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
 
 import torch
+from peft import PeftModel
+from peft.helpers import disable_input_dtype_casting
 from torch import Tensor, nn
 from transformers import PreTrainedTokenizerBase
 from trl import SFTConfig, SFTTrainer
@@ -25,24 +28,28 @@ lazy from datasets import Dataset
 from decentra.config.prompt_format import PromptFormat
 from decentra.devices.feasibility import describe_repetition
 from decentra.devices.plan import DevicePlan
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, PlanFailed
 from decentra.models.compiled_blocks import compile_blocks
 from decentra.models.compiler import EAGER, Compiler
 from decentra.models.head_loss import HeadLoss
 from decentra.models.hf.attention import skip_padding_mask
 from decentra.models.hf.format_file import write_prompt_format
+from decentra.models.label_scores import LabelScorer
 from decentra.models.moe import routers
-from decentra.models.moe.experts import unfreeze_experts
+from decentra.models.moe.experts import projection_stacks, unfreeze_experts
+from decentra.models.moe.grouping_tuner import GroupingTuner
 from decentra.models.optimizer import make_optimizer
+from decentra.models.overflow import OVERFLOW, watch_overflow
 from decentra.models.scratch import training_loss
 from decentra.runs.cache import run_state_dir
 from decentra.runs.sft_arguments import needs_output_dir
-from decentra.runtime import activity
+from decentra.runtime import activity, devices, job, triton
 from decentra.runtime.ranks import Ranks
 from decentra.runtime.units import pluralise
 from decentra.swarm.routed_tokens import RoutedTokens
 from decentra.swarm.trainer_swarm import TrainerSwarm
 from decentra.train.evaluation import RecipeSwarmCallback
+from decentra.train.micro_batches import count_labels, split_by_length
 from decentra.train.optimizer_state import OptimizerStateCallback
 from decentra.train.replay import Replay, ReplayCallback
 from decentra.train.rows.encoding import IGNORED_LABEL
@@ -79,6 +86,7 @@ class SwarmTrainer(SFTTrainer):
         first_step: In standalone training, the number of steps completed by earlier processes.
             The trainer makes `max_steps` additional steps.
         compiler: Compiles the blocks and the loss, if the plan or `args.torch_compile` says so.
+        grouping_tuner: Times the implementations of an MoE's grouped matmul in the first steps.
         replay: The regulariser against forgetting, or None unless the run sets `inner.replay`.
         swarm_callback: The callback that joins the run, or None in standalone training.
 
@@ -162,6 +170,18 @@ class SwarmTrainer(SFTTrainer):
             unfreeze_experts(self.model)
         if self.compiler is not EAGER:
             compile_blocks(self.model, self.compiler)
+        for stack in projection_stacks(self.model).values():
+            stack.accumulates_in_place = self.args.world_size == 1
+        half = torch.float16 if self.args.fp16 else torch.bfloat16
+        self._is_half = self.args.fp16 or self.args.bf16
+        dtype = half if self._is_half else torch.float32
+        self.grouping_tuner = GroupingTuner(self.model, self.args.device, dtype)
+        has_fused_head = triton.has_triton(self.args.device.type)
+        self._scorer = None if has_fused_head else LabelScorer(self.model)
+        self._first_pass_hooks = ExitStack()  # removed after the first micro-batch
+        if self.args.fp16:
+            error = PlanFailed(OVERFLOW, job.FP32)
+            self._first_pass_hooks.enter_context(watch_overflow(self.model, error))
 
     def _plan_steps(self, *, is_peer: bool) -> float:
         """Sets the sizes of a step and of an epoch, and returns the passes over the rows in one."""
@@ -310,7 +330,7 @@ class SwarmTrainer(SFTTrainer):
         gradients then add up to the gradient of the whole batch, even if they differ in size.
         """
         batches = list(islice(epoch_iterator, num_batches))
-        counts = [int(batch["labels"][..., 1:].ne(IGNORED_LABEL).sum()) for batch in batches]
+        counts = list(map(count_labels, batches))
         (num_labels,) = Ranks.connect().total([sum(counts)]) if batches else [0]
         for batch, count in zip(batches, counts, strict=True):
             batch[_LOSS_DIVISOR] = num_labels / self.args.world_size / count if count else math.inf
@@ -348,7 +368,11 @@ class SwarmTrainer(SFTTrainer):
 
     def _compute_loss(self, model: nn.Module, inputs: Any, return_outputs: bool) -> Any:
         """Returns TRL's loss. If routers are trained, adds the load-balancing loss's gradient."""
-        compute = partial(super().compute_loss, model, inputs, return_outputs)
+        forward: Any = model
+        if self._scorer is not None:
+            self._scorer.prepare()  # its forward pass must not be recorded
+            forward = partial(self._scorer, model)
+        compute = partial(super().compute_loss, forward, inputs, return_outputs)
         if not (self._balances_layers and self._balancing_weight and self.model.training):
             return compute()
         with routers.record_routing(model) as calls:
@@ -364,13 +388,34 @@ class SwarmTrainer(SFTTrainer):
         """
         if _IS_FILLER in inputs and self.args.world_size == 1:  # ranks must run in lockstep
             return torch.zeros((), device=self.args.device)
-        # The Trainer and TRL divide every loss that is a mean per micro-batch by this attribute.
-        self.current_gradient_accumulation_steps = inputs.pop(_LOSS_DIVISOR)
-        step = super().training_step
-        with skip_padding_mask(self.model, inputs.get("attention_mask")):
-            loss: Tensor = step(model, inputs, *args, **kwargs)  # type: ignore[no-untyped-call]
+        loss = torch.zeros((), device=self.args.device)
+        for batch, divisor in self._split_micro_batch(inputs, inputs.pop(_LOSS_DIVISOR)):
+            # The Trainer and TRL divide every loss that is a mean per batch by this attribute.
+            self.current_gradient_accumulation_steps = divisor
+            with ExitStack() as stack:
+                stack.enter_context(skip_padding_mask(self.model, batch))
+                if self._is_half and isinstance(self.model, PeftModel):
+                    # PEFT would cast each adapter's input to fp32, and autocast would cast it back.
+                    stack.enter_context(disable_input_dtype_casting(self.model))
+                stack.enter_context(self.grouping_tuner.measure(batch["input_ids"].numel()))
+                loss += super().training_step(model, batch, *args, **kwargs)  # type: ignore[no-untyped-call]
+        self._first_pass_hooks.close()
         self._has_non_finite_loss = ~loss.isfinite() | self._has_non_finite_loss
         return loss.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
+
+    def _split_micro_batch(self, inputs: Any, divisor: float) -> list[tuple[Any, float]]:
+        """Returns the batches that a micro-batch is trained in, each with its loss divisor."""
+        is_single_cpu = self.args.device.type == "cpu" and self.args.world_size == 1
+        num_labels = count_labels(inputs) if is_single_cpu else 0
+        if not num_labels:
+            return [(inputs, divisor)]
+        parts = [(part, count_labels(part)) for part in split_by_length(inputs)]
+        return [(part, divisor * (num_labels / count)) for part, count in parts if count]
+
+    def _prepare_input(self, data: Any) -> Any:
+        if isinstance(data, Tensor):
+            return devices.upload(data, self.args.device)
+        return super()._prepare_input(data)
 
     def log(self, logs: dict[str, float], start_time: float | None = None) -> None:
         """Logs metrics. The loss is NaN if any loss since the previous call was not finite."""

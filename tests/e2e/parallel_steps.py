@@ -13,7 +13,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from decentra.models import head_loss
+from decentra.models import output_head
 from decentra.models.compiled_blocks import compile_blocks
 from decentra.models.compiler import EAGER, Compiler
 from decentra.models.head_loss import HeadLoss
@@ -60,7 +60,7 @@ def check(strategy: str, compiler: Compiler) -> None:
 
 def check_all(rank: int, store: str) -> None:
     torch.set_num_threads(1)
-    head_loss.CPU_CHUNK_LOGITS = 8 * 256
+    output_head.CPU_CHUNK_LOGITS = 8 * 256
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=NUM_RANKS)
     for strategy in ("ddp", "fsdp"):
         for compiler in (EAGER, Compiler("aot_eager")):

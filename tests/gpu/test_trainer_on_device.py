@@ -16,7 +16,7 @@ from decentra.models.evaluate import evaluate
 from decentra.models.generate import generate
 from decentra.models.moe.experts import named_projections
 from decentra.models.moe.frozen import FrozenStorage
-from decentra.models.moe.grouped import Grouping, Loop, Stack, Tiles, best_grouping
+from decentra.models.moe.grouped import Grouping, Loop, Stack, Tiles, usable_groupings
 from decentra.models.moe.packing import pack_fragment
 from decentra.models.scratch import build_model, make_config
 from decentra.models.sharing.changes import NUM_COMPARED_VALUES, portable_sample
@@ -168,10 +168,11 @@ def test_own_and_frozen_experts_in_16_bits(storage: FrozenStorage, device: torch
 def test_an_expert_without_rows_has_a_gradient_of_zero(device: torch.device) -> None:
     x_SI = torch.ones(16, 8, dtype=torch.bfloat16, device=device)
     exact = {number: torch.ones(8, 8, device=device, requires_grad=True) for number in range(3)}
-    grouping = best_grouping(x_SI, 3, [(8, 8)])
     expert_S = torch.tensor([0] * 5 + [2] * 11).to(device)
-    grouped_linear(grouping, x_SI, expert_S, Stack(3, (8, 8), exact)).sum().backward()
-    assert [matrix.grad.cpu().unique().tolist() for matrix in exact.values()] == [[5], [0], [11]]
+    for grouping in usable_groupings(device, x_SI.dtype, [8]):
+        y_SO = grouped_linear(grouping, x_SI, expert_S, Stack(3, (8, 8), exact))
+        gradients = torch.autograd.grad(y_SO.sum(), list(exact.values()))
+        assert [gradient.cpu().unique().tolist() for gradient in gradients] == [[5], [0], [11]]
 
 
 @pytest.mark.parametrize("grouping", [Loop, Tiles, None])

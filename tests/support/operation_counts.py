@@ -1,11 +1,10 @@
 """Counts what one layer of a mixture asks of a GPU in a training step. No GPU is needed.
 
 The model has the 128 experts of Qwen3-30B-A3B, in 4 bits, with adapters on a quarter of them and
-activation checkpointing. It is narrow, and takes the path of a gaming GPU for small products, on
+activation checkpointing. It is narrow, and uses `Tiles`, with
 which no count depends on the width. Each tensor operation that is no view is about one launch.
 
-`arithmetic` is that of the experts of `peers/fineweb-edu.toml` over the needed, in the way that
-`best_grouping` chooses for a GPU without the grouped kernel.
+`arithmetic` is that of the experts of `peers/fineweb-edu.toml` over the needed, with `Tiles`.
 """
 
 import tomllib
@@ -24,7 +23,7 @@ from decentra.models.building import META, build_empty
 from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.moe.experts import expert_layers, named_projections
 from decentra.models.moe.frozen import FrozenStorage
-from decentra.models.moe.grouped import Stack, Tiles, best_grouping
+from decentra.models.moe.grouped import Stack, Tiles
 from decentra.runs.creating.defaults import LORA_RANK
 from decentra.runtime.devices import Accelerator
 from tests.support.command_line import REPOSITORY
@@ -114,8 +113,6 @@ def count_arithmetic(*, num_own: int, is_skewed: bool) -> float:
     weights_E = 1 / torch.arange(1, num_experts + 1) if is_skewed else torch.ones(num_experts)
     generator = torch.Generator().manual_seed(0)
     expert_S = torch.multinomial(weights_E, num_rows, True, generator=generator).sort().values
-    on_gpu_SI = torch.empty(num_rows, width, device=META)
-    grouping = best_grouping(on_gpu_SI, num_experts, shapes)
 
     with FlopCounterMode(display=False) as counter:
         for shape in shapes:
@@ -124,9 +121,7 @@ def count_arithmetic(*, num_own: int, is_skewed: bool) -> float:
                 for each in range(num_experts)
             }
             x_SI = torch.zeros(num_rows, shape[1], requires_grad=True)
-            grouped_linear(
-                grouping, x_SI, expert_S, Stack(num_experts, shape, exact)
-            ).sum().backward()
+            grouped_linear(Tiles, x_SI, expert_S, Stack(num_experts, shape, exact)).sum().backward()
     num_products = 2 * num_rows + int((expert_S < num_own).sum())
     return counter.get_total_flops() / (
         2 * num_products * sum(rows * columns for rows, columns in shapes)

@@ -7,7 +7,7 @@ This launcher differs from the `torchrun` command in four ways:
 
 - After Ctrl-C, it waits without a timeout for the ranks to leave the run.
 - If a restart cannot fix an error, it exits with that error's exit code.
-- After an out-of-memory error, it restarts the ranks with a device plan that needs less memory.
+- If the device plan fails, such as for lack of memory, it restarts the ranks with another one.
 - The rendezvous uses a private folder, because torchrun's port has no authentication.
 """
 
@@ -27,7 +27,7 @@ lazy from torch.distributed.elastic.multiprocessing.errors import ChildFailedErr
 lazy from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 from decentra.cli.environment import HIDDEN_ARGUMENTS_VARIABLE
-from decentra.errors import ExitCode, OutOfMemory, TrainingError
+from decentra.errors import ExitCode, PlanFailed, TrainingError
 from decentra.runtime import activity, interrupts, job
 lazy from decentra.devices.plan import PlanRequest, choose_accelerators
 lazy from decentra.devices.survey import read_machine
@@ -35,6 +35,7 @@ lazy from decentra.runtime import devices
 
 INVITE_PLACEHOLDER = "INVITE"
 _COMMAND = ("-P", "-m", "decentra.cli.main")
+_RESTARTS = {job.UNCOMPILED: "with a device plan for uncompiled training", job.FP32: "in fp32"}
 _FINAL_EXIT_CODES = frozenset(ExitCode) - {ExitCode.OK, ExitCode.FAILED}
 
 
@@ -85,29 +86,30 @@ def restart_on_one_device(device: str) -> None:
 
 
 def restart_with_fallback(
-    error: OutOfMemory, arguments: Sequence[str], invite: str = ""
+    error: PlanFailed, arguments: Sequence[str], invite: str = ""
 ) -> NoReturn:
-    """Restarts this process with a device plan that needs less memory.
+    """Restarts this process with another device plan.
 
     In a multi-rank job, the launcher performs the restart. The rank only records the new plan for
     the launcher and raises an error.
 
     Args:
-        error: The out-of-memory error, whose `fallback` identifies the next plan.
+        error: The failure, whose `remedy` identifies the next plan.
         arguments: The arguments of the new `decentra` command.
         invite: The invite that replaces `INVITE_PLACEHOLDER` in `arguments`.
 
     Raises:
         TrainingError: No plan needs less memory, or this process is a rank.
     """
-    if error.fallback is None:
+    if error.remedy is None:
         raise TrainingError(
             f"{error}, and no device plan needs less memory. Close other programs, omit --bits, or "
             "use shorter sequences (--sft max_length=N) or, with 'join', fewer experts "
             "(--num-experts). The organiser can also create the run with --bits 4"
         ) from error
-    fallback = str(error.fallback)
-    notice = f"{error}; restarting with a device plan that needs less memory"
+    fallback = job.add_remedy(error.remedy)
+    how = _RESTARTS.get(error.remedy, "with a device plan that needs less memory")
+    notice = f"{error}; restarting {how}"
     if not job.is_rank():
         activity.print_line(notice)
         _replace_process([*_COMMAND, *arguments], invite, {job.FALLBACK_VARIABLE: fallback})

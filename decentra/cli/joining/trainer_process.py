@@ -29,7 +29,7 @@ from decentra.cli.joining.launcher import (
 from decentra.cli.joining.peer_process import PeerOptions, identify_peer, run_forked_sidecar
 from decentra.cli.joining.privacy import JOIN_NOTICE
 from decentra.data.files import check_locations
-from decentra.errors import ConfigError, DecentraError, OutOfMemory
+from decentra.errors import ConfigError, DecentraError, PlanFailed
 from decentra.runtime import activity, job
 lazy from decentra.cli.models.pull import describe_model
 lazy from decentra.config import Manifest, PeerConfig, RunKind
@@ -43,10 +43,11 @@ lazy from decentra.ipc.sidecar import (
     fork_sidecar,
     spawn_recipe_sidecar,
 )
+lazy from decentra.models.hf.attention import read_eager_attention
 lazy from decentra.peer.final_model import save_final_model
 lazy from decentra.protocol.auth.invite import Invite
 lazy from decentra.protocol.placement import check_experts
-lazy from decentra.runs.cache import cached_manifest
+lazy from decentra.runs.cache import cached_manifest, model_folder
 lazy from decentra.runs.peer_state import expected_share_size, owned_share_size
 lazy from decentra.runtime import interrupts
 lazy from decentra.runtime.event_loop import run_once
@@ -140,7 +141,7 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
             outcome = run_recipe(
                 invite, config, sidecar=sidecar, restart_options=options.for_sidecar()
             )
-        except OutOfMemory as error:
+        except PlanFailed as error:
             sidecar.close(ABORT_TIMEOUT_S)
             arguments = ["join", INVITE_PLACEHOLDER, *words]
             restart_with_fallback(error, arguments, parsed_invite.encode())
@@ -157,7 +158,7 @@ def train_as_other_rank(invite: str, options: PeerOptions) -> None:
     job.connect(options.config.device)  # rank 0 connects after it has fetched the run's files
     try:
         run_recipe(invite, options.config, sidecar=None, restart_options=options.for_sidecar())
-    except OutOfMemory as error:
+    except PlanFailed as error:
         restart_with_fallback(error, [])
     finally:
         job.disconnect()
@@ -227,6 +228,7 @@ def _restart_on_chosen_devices(
     request = PlanRequest(
         device=config.device,
         bits=config.bits,
+        has_eager_attention=read_eager_attention(model_folder(invite.run_id)),
         num_experts=expected_share_size(manifest, config) or None,
         length=requested_length if isinstance(requested_length, int) else None,
         num_ranks=config.ranks,

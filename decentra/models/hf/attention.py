@@ -1,49 +1,38 @@
 """Keeps transformers' attention layers on fast kernels, and rejects inputs that they cannot take.
 
-Shapes: B batch, H heads, T tokens, D head size.
+Shapes: B batch, T tokens.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
-from types import SimpleNamespace
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
-lazy from transformers import AttentionInterface
-lazy from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward
+lazy from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
 lazy from transformers.utils.import_utils import is_causal_conv1d_available
 
 from decentra.errors import ConfigError
+from decentra.models.hf import transformers_internals
+from decentra.models.hf.meta_model import load_model_config
 
 
-def repeat_key_heads() -> None:
-    """Makes SDPA in this process repeat grouped keys and values for each query head.
+def has_eager_attention(model_type: str) -> bool:
+    """Returns whether a family lacks SDPA, and so stores its attention scores on every device."""
+    if model_type not in CONFIG_MAPPING:
+        return False
+    model_class = MODEL_FOR_CAUSAL_LM_MAPPING.get(CONFIG_MAPPING[model_type], None)
+    return model_class is not None and not transformers_internals.supports_sdpa(model_class)
 
-    Call it for GPUs without flash attention. Their memory-efficient kernel does not support
-    grouped-query attention, so torch would use the math kernel, which stores all scores in fp32.
-    """
-    AttentionInterface.register("sdpa", _attend_with_repeated_heads)
 
-
-def _attend_with_repeated_heads(
-    module: nn.Module,
-    query_BHTD: Tensor,
-    key_BHTD: Tensor,
-    value_BHTD: Tensor,
-    *args: Any,
-    **kwargs: Any,
-) -> Any:
-    num_groups = getattr(module, "num_key_value_groups", 1)
-    layer: Any = module
-    if query_BHTD.shape[2] > 1:  # a single token has few scores, and a large cache to repeat
-        key_BHTD, value_BHTD = repeat_kv(key_BHTD, num_groups), repeat_kv(value_BHTD, num_groups)
-        layer = SimpleNamespace(is_causal=getattr(module, "is_causal", True))  # has no groups
-    return sdpa_attention_forward(layer, query_BHTD, key_BHTD, value_BHTD, *args, **kwargs)
+def read_eager_attention(folder: Path) -> bool:
+    """Returns `has_eager_attention` for the model whose configuration is in `folder`."""
+    return has_eager_attention(load_model_config(folder).model_type)
 
 
 @contextmanager
-def skip_padding_mask(model: Any, mask_BT: Tensor | None) -> Iterator[None]:
+def skip_padding_mask(model: Any, batch: Mapping[str, Tensor]) -> Iterator[None]:
     """Withholds a batch's attention mask from the model's layers if it only marks right padding.
 
     In a causal model, no token attends to later padding anyway. Without a mask, SDPA can use flash
@@ -51,9 +40,9 @@ def skip_padding_mask(model: Any, mask_BT: Tensor | None) -> Iterator[None]:
 
     Args:
         model: A causal language model of transformers or PEFT.
-        mask_BT: The batch's mask, on the CPU so that checking it needs no device sync.
+        batch: The model's inputs, on the CPU so that checking them needs no device sync.
     """
-    if mask_BT is None or mask_BT.ndim != 2 or (mask_BT[:, 1:] > mask_BT[:, :-1]).any():
+    if not is_right_padded(batch):
         yield
         return
 
@@ -61,8 +50,19 @@ def skip_padding_mask(model: Any, mask_BT: Tensor | None) -> Iterator[None]:
         has_mask = "attention_mask" in kwargs
         return args, (kwargs | {"attention_mask": None} if has_mask else kwargs)
 
-    with model.get_decoder().register_forward_pre_hook(remove_mask, with_kwargs=True):
+    with (
+        model.get_decoder().register_forward_pre_hook(remove_mask, with_kwargs=True),
+        transformers_internals.assume_unpacked_rows(),
+    ):
         yield
+
+
+def is_right_padded(batch: Mapping[str, Tensor]) -> bool:
+    """Returns whether each sequence of a batch is a single row, followed by any padding."""
+    mask_BT = batch.get("attention_mask")
+    if mask_BT is None or mask_BT.ndim != 2 or "position_ids" in batch:
+        return False
+    return not (mask_BT[:, 1:] > mask_BT[:, :-1]).any()
 
 
 def check_can_pack(meta_model: nn.Module, device: str) -> None:

@@ -5,11 +5,12 @@ of these attributes, and ruff checks that no other module in `models` accesses p
 `hub.config_keys` also depends on transformers internals: it scans the source for config keys.
 """
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 lazy from torch import Tensor
-lazy from transformers import PreTrainedModel
+lazy from transformers import PreTrainedModel, masking_utils
 
 
 def from_config(model_class: Any) -> Callable[..., PreTrainedModel]:
@@ -68,6 +69,22 @@ def call_with_checkpointing(block: Any, function: Callable[..., Any], *args: Any
     if block.gradient_checkpointing:
         return block._gradient_checkpointing_func(function, *args)
     return function(*args)
+
+
+def supports_sdpa(model: Any) -> bool:
+    """Returns whether a model or its class can use torch's fused attention kernels."""
+    return bool(model._supports_sdpa)
+
+
+@contextmanager
+def assume_unpacked_rows() -> Iterator[None]:
+    """Skips the device sync with which transformers looks for packed rows if there is no mask."""
+    find_rows = masking_utils.find_packed_sequence_indices
+    masking_utils.find_packed_sequence_indices = lambda position_ids: None
+    try:
+        yield
+    finally:
+        masking_utils.find_packed_sequence_indices = find_rows
 
 
 def get_revision(config: Any) -> str | None:

@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor
 
-from decentra.models.moe.grouped import Grouped, Grouping, Loop, Tiles
+from decentra.models.moe.grouped import Grouped, Grouping, Loop, RowLayout, Tiles
 
 _GROUPINGS: tuple[type[Grouping], ...] = (Loop, Tiles, Grouped)
 
@@ -58,7 +58,7 @@ class TracedGrouping:
     def __init__(self, layer: Handle, x_SI: Tensor, expert_S: Tensor, counts_E: Tensor) -> None:
         self.expert_S = expert_S
         self.counts_E = counts_E
-        self._choice = _choose_grouping(layer.key, x_SI.detach(), counts_E)
+        self._choice = _choose_grouping(layer.key, x_SI.detach(), expert_S, counts_E)
 
     def linear(
         self, x_SI: Tensor, exact_MI: Tensor, projection: Handle, role: str, num_outputs: int
@@ -73,28 +73,29 @@ class TracedGrouping:
             role: Selects the stack.
             num_outputs: O.
         """
-        groups = [self.expert_S, self.counts_E, self._choice]
+        groups = [self.expert_S, self.counts_E, *self._choice]
         y_SO: Tensor = _linear(x_SI, exact_MI, groups, projection.key, role, num_outputs)
         return y_SO
 
 
 @torch.library.custom_op("decentra::choose_grouping", mutates_args=())
-def _choose_grouping(layer: Tensor, x_SI: Tensor, counts_E: Tensor) -> Tensor:
-    """Returns the index of the layer's grouping on the CPU, followed by the counts for `Loop`."""
+def _choose_grouping(
+    layer: Tensor, x_SI: Tensor, expert_S: Tensor, counts_E: Tensor
+) -> list[Tensor]:
+    """Returns the index of the layer's grouping on the CPU, followed by its `RowLayout`."""
     grouping_type = Handle.resolve(layer).choose_grouping(x_SI)
-    counts = counts_E.tolist() if grouping_type is Loop else [0] * len(counts_E)
-    return torch.tensor([_GROUPINGS.index(grouping_type), *counts], device="cpu")
+    index = torch.tensor(_GROUPINGS.index(grouping_type), device="cpu")
+    return [index, *grouping_type(expert_S, counts_E).layout]
 
 
 @_choose_grouping.register_fake
-def _(layer: Tensor, x_SI: Tensor, counts_E: Tensor) -> Tensor:
-    return layer.new_empty(1 + counts_E.shape[0])
+def _(layer: Tensor, x_SI: Tensor, expert_S: Tensor, counts_E: Tensor) -> list[Tensor]:
+    return [torch.empty_like(layer), *RowLayout.empty(expert_S, counts_E)]
 
 
 def _restore_grouping(groups: list[Tensor]) -> Grouping:
-    expert_S, counts_E, choice = groups
-    grouping_type = _GROUPINGS[int(choice[0])]
-    return grouping_type(expert_S, counts_E, choice[1:] if grouping_type is Loop else None)
+    expert_S, counts_E, index, *layout = groups
+    return _GROUPINGS[int(index)](expert_S, counts_E, RowLayout(*layout))
 
 
 @torch.library.custom_op("decentra::grouped_linear", mutates_args=())

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from decentra.models.hf import transformers_internals
 from decentra.models.moe.custom_ops import Handle, TracedGrouping
 from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix
-from decentra.models.moe.grouped import Grouping, Stack, best_grouping, count_rows
+from decentra.models.moe.grouped import Grouping, Stack, Tiles, count_rows, usable_groupings
 
 
 class Projection(nn.Module):
@@ -109,6 +109,7 @@ class ProjectionStack(nn.Module):
         is_enabled: Whether the adapter is applied.
         widths: The dimensions (O, I), or (O, I, R) if there is an adapter.
         operands: The result of `gather_operands`, if it was computed before the forward pass.
+        accumulates_in_place: See `Stack.gather`.
     """
 
     A: Tensor | None
@@ -121,6 +122,7 @@ class ProjectionStack(nn.Module):
         self.register_buffer("A", None, persistent=False)
         self.is_enabled = True
         self.operands: dict[str, Tensor] | None = None
+        self.accumulates_in_place = False
         self._handle = Handle(self)
 
     def add_adapter(self, a_RI: Tensor) -> None:
@@ -151,8 +153,9 @@ class ProjectionStack(nn.Module):
         roles = ["weight"]
         if self.A is not None and self.is_enabled:
             roles += ["B"] if self.A.ndim == 2 else ["A", "B"]
+        gather = partial(Stack.gather, accumulates_in_place=self.accumulates_in_place)
         operands = {
-            role: self.get_stack(role).gather(device, dtype).flatten(0, 1) for role in roles
+            role: gather(self.get_stack(role), device, dtype).flatten(0, 1) for role in roles
         }
         if self.matrices[0].bias is not None:
             # Biases stay in fp32, so that the backward pass accumulates their gradients in fp32.
@@ -194,8 +197,7 @@ class ExpertStacks(nn.Module):
         device: The compute device.
 
     Attributes:
-        grouping_type: Overrides the grouped matmul implementation. If None, `best_grouping`
-            selects the implementation.
+        grouping_type: The grouped matmul implementation. Default: the first usable one.
         num_tokens_E: The number of tokens backpropagated through each expert.
     """
 
@@ -262,8 +264,16 @@ class ExpertStacks(nn.Module):
 
     def choose_grouping(self, x_SD: Tensor) -> type[Grouping]:
         """Returns the implementation of the grouped matmul for these rows."""
-        widths = [projection.widths for projection in self.projections.values()]
-        return self.grouping_type or best_grouping(x_SD, self.num_experts, widths)
+        if not x_SD.is_cpu and len(x_SD) < self.num_experts:
+            return Tiles  # as in generation; it unpacks only the selected experts
+        return self.grouping_type or self.usable_groupings(x_SD.device, x_SD.dtype)[0]
+
+    def usable_groupings(
+        self, device: torch.device, dtype: torch.dtype
+    ) -> tuple[type[Grouping], ...]:
+        """Returns the possible values of `grouping_type`, starting with the default."""
+        widths = (width for stack in self.projections.values() for width in stack.widths)
+        return usable_groupings(device, dtype, widths)
 
     @contextmanager
     def hoisted(self, x: Tensor) -> Iterator[list[Tensor]]:

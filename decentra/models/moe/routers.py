@@ -3,7 +3,7 @@
 Routing is recorded with forward hooks on the router modules. This module therefore does not depend
 on an architecture's built-in auxiliary loss, and it works with both fused and per-expert modules.
 
-Shapes: T tokens, E experts, K experts per token.
+Shapes: L layers, T tokens, E experts, K experts per token.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -199,29 +199,30 @@ def router_losses(
         calls: A non-empty list of records from `record_routing`.
         attention_mask: A mask with T elements. The load-balancing loss ignores padding tokens,
             which are marked with 0.
-        compiler: Compiles the losses of one layer.
+        compiler: Compiles the losses.
     """
     first_TE = calls[0].scores_TE
     weights_T = first_TE.new_ones(len(first_TE), dtype=torch.float32)
     if attention_mask is not None:
         weights_T = attention_mask.flatten().to(weights_T)
     weights_T = weights_T / weights_T.sum().clamp_min(1)
-    losses = [
-        compiler.run(
-            _layer_losses, call.scores_TE, call.chosen_experts(), weights_T, call.num_experts
-        )
-        for call in calls
-    ]
+    inputs = [(call.scores_TE, call.chosen_experts(), call.num_experts) for call in calls]
+    kinds = {(scores.shape, chosen.shape, count) for scores, chosen, count in inputs}
+    if compiler.compiles(_layer_losses) and len(kinds) == 1:  # saves a GPU most of the launches
+        scores, chosen, counts = zip(*inputs, strict=True)
+        inputs = [(torch.stack(scores), torch.stack(chosen), counts[0])]
+    losses = [compiler.run(_layer_losses, *each, weights_T) for each in inputs]
     return RouterLosses(*torch.stack(losses).mean(dim=0))
 
 
 def _layer_losses(
-    scores_TE: Tensor, chosen_TK: Tensor, weights_T: Tensor, num_experts: int
+    scores_TE: Tensor, chosen_TK: Tensor, num_experts: int, weights_T: Tensor
 ) -> Tensor:
-    logits_TE = _to_logits(scores_TE)[:, :num_experts]
-    numbers_E = torch.arange(logits_TE.shape[1], device=chosen_TK.device)
-    is_chosen_TE = (chosen_TK[:, :, None] == numbers_E).any(dim=1)
-    fractions_E = (weights_T[:, None] * is_chosen_TE).sum(dim=0)
-    probabilities_E = (weights_T[:, None] * logits_TE.softmax(dim=-1)).sum(dim=0)
-    balancing_loss = logits_TE.shape[1] * (fractions_E * probabilities_E).sum()
+    """Returns both losses of a layer, or their means if the inputs have a first dimension L."""
+    logits_TE = _to_logits(scores_TE)[..., :num_experts]
+    numbers_E = torch.arange(logits_TE.shape[-1], device=chosen_TK.device)
+    is_chosen_TE = (chosen_TK[..., None] == numbers_E).any(dim=-2)
+    fractions_E = (weights_T[:, None] * is_chosen_TE).sum(dim=-2)
+    probabilities_E = (weights_T[:, None] * logits_TE.softmax(dim=-1)).sum(dim=-2)
+    balancing_loss = logits_TE.shape[-1] * (fractions_E * probabilities_E).sum(dim=-1).mean()
     return torch.stack([balancing_loss, logits_TE.logsumexp(dim=-1).square().mean()])

@@ -33,5 +33,4 @@ def test_a_mixture_is_timed_beside_that_of_transformers() -> None:
     beside, ways, speed = time_mixture(torch.device("cpu"), torch.float32)
     assert "ms with adapters" in beside.detail
     assert "ms with Loop" in ways.detail
-    assert "ms with Tiles" in ways.detail
     assert "TFLOP/s, and a plain matrix multiplication" in speed.detail

@@ -324,3 +324,58 @@ def test_two_cards_get_one_rank_if_only_offloading_fits(
     machine = Machine(60 * GIB, cards("card", free_gib, free_gib))
     assert plan_device(machine, mixture, PlanRequest(num_ranks=1)).workload.bits >= 8
     assert needs_single_rank(machine, mixture, PlanRequest(num_ranks=num_ranks)) == is_single
+
+
+@pytest.mark.parametrize(
+    ("width", "plan_request", "expected"),
+    [
+        (2048, PlanRequest(), ("bf16", 16)),
+        (2048, PlanRequest(bits=4), ("bf16", 4)),
+        (2048, PlanRequest(bits=32), ("fp32", 32)),
+        (256, PlanRequest(), ("fp32", 32)),
+    ],
+)
+def test_a_cpu_with_bf16_uses_it_for_wide_models(
+    width: int, plan_request: PlanRequest, expected: tuple[str, int]
+) -> None:
+    run = llama(1.2, 16, width, is_adapter=True)
+    plan = plan_device(Machine(30 * GIB, cpu_has_bf16=True), run, plan_request)
+    assert (plan.precision, plan.workload.bits) == expected
+
+
+def test_fp32_on_a_gpu_is_planned_with_its_larger_weights() -> None:
+    run = RUNS["1B adapter"]
+    half, full = (
+        plan_device(MACHINES["T4"], run, PlanRequest(precision=precision, is_checkpointed=True))
+        for precision in (None, "fp32")
+    )
+    assert (full.device, full.precision, full.workload.bits) == ("cuda:0", "fp32", 32)
+    needs = [peer_memory(run, plan.workload).device_bytes for plan in (half, full)]
+    assert needs[1] - needs[0] > 2 * run.model.size.dense_parameters
+
+
+@pytest.mark.parametrize("machine", ["laptop", "RTX 3060"])
+@pytest.mark.parametrize(("family", "is_eager"), [("gpt_oss", True), ("qwen3_moe", False)])
+def test_a_family_without_sdpa_stores_its_scores(machine: str, family: str, is_eager: bool) -> None:
+    run = llama(0.6, 8, 1024, is_adapter=True)
+    model = run.model.model_copy(update={"config": {"model_type": family}})
+    plan = plan_device(MACHINES[machine], run.model_copy(update={"model": model}), PlanRequest())
+    assert bool(plan.workload.scores_per_token) == is_eager
+
+
+def test_a_plan_knows_whether_it_depends_on_compilation() -> None:
+    request = PlanRequest(is_compiled=True, is_checkpointed=False)
+    run = RUNS["1B adapter"]
+    verdicts = set()
+    for gib in range(6, 30):
+        plan = plan_device(Machine(60 * GIB, cards("GPU", gib)), run, request)
+        needed = peer_memory(run, replace(plan.workload, is_compiled=False))
+        assert plan.fits_uncompiled == (needed.device_bytes <= USABLE_DEVICE_FRACTION * gib * GIB)
+        verdicts.add(plan.fits_uncompiled)
+    assert verdicts == {False, True}
+
+
+def test_a_plan_counts_the_padding_of_data_centre_gpus() -> None:
+    machine = Machine(60 * GIB, (Accelerator("cuda:0", "H100", 79 * GIB, pad_to_multiple_of=128),))
+    plan = plan_device(machine, RUNS["1B adapter"], PlanRequest(batch_size=4, length=130))
+    assert plan.workload.step_tokens == 4 * 256

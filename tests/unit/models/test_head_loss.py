@@ -7,9 +7,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from decentra.models import head_loss
+from decentra.models import output_head
 from decentra.models.compiler import EAGER, Compiler
-from decentra.models.head_loss import IGNORE_INDEX, HeadLoss
+from decentra.models.head_loss import HeadLoss
+from decentra.models.output_head import IGNORE_INDEX
 from decentra.models.scratch import build_model, make_config
 from tests.support.pretrained import SHAPE
 
@@ -27,7 +28,7 @@ FAMILIES = {
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(head_loss, "CPU_CHUNK_LOGITS", 10 * VOCAB_SIZE)
+    monkeypatch.setattr(output_head, "CPU_CHUNK_LOGITS", 10 * VOCAB_SIZE)
 
 
 def build(family: str) -> Any:

@@ -1,16 +1,12 @@
-"""Attention on GPUs without flash attention, and packed rows in hybrid models."""
-
-from collections.abc import Iterator
-from typing import Any
+"""Masks of padded rows, and packed rows in hybrid models."""
 
 import pytest
 import torch
-import torch.nn.functional as F
 import transformers
-from transformers.integrations.sdpa_attention import sdpa_attention_forward
+from transformers import masking_utils
 
 from decentra.errors import ConfigError
-from decentra.models.hf.attention import check_can_pack, repeat_key_heads
+from decentra.models.hf.attention import check_can_pack, skip_padding_mask
 from decentra.models.hf.meta_model import build_meta_model
 
 SHAPE = {
@@ -23,30 +19,14 @@ SHAPE = {
 }
 
 
-@pytest.fixture(autouse=True)
-def _restore_attention() -> Iterator[None]:
-    yield
-    transformers.AttentionInterface.register("sdpa", sdpa_attention_forward)
-
-
-@pytest.mark.parametrize("mask", [[1, 1, 1, 1], [1, 1, 1, 0]])
-def test_repeated_heads_give_the_same_logits_without_grouped_attention(
-    mask: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**SHAPE))
-    inputs = {"input_ids": torch.tensor([[3, 1, 4, 1]]), "attention_mask": torch.tensor([mask])}
-    expected = model(**inputs).logits
-    attend = F.scaled_dot_product_attention
-    calls = []
-
-    def record(query: torch.Tensor, key: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
-        calls.append((key.shape[1], kwargs.get("enable_gqa", False)))
-        return attend(query, key, *args, **kwargs)
-
-    monkeypatch.setattr(F, "scaled_dot_product_attention", record)
-    repeat_key_heads()
-    torch.testing.assert_close(model(**inputs).logits, expected)
-    assert calls == [(4, False), (4, False)]
+def test_right_padding_needs_neither_a_mask_nor_a_device_sync() -> None:
+    """Reading a value raises an error on the meta device."""
+    model = build_meta_model(transformers.LlamaConfig(**SHAPE))
+    batch = {"input_ids": torch.ones(1, 3).long(), "attention_mask": torch.tensor([[1, 1, 0]])}
+    inputs = {key: values.to("meta") for key, values in batch.items()}
+    with skip_padding_mask(model, batch):
+        assert model(**inputs, use_cache=False).logits.shape == (1, 3, 16)
+    assert masking_utils.find_packed_sequence_indices(torch.tensor([[0, 1, 0]])) is not None
 
 
 def test_only_a_hybrid_needs_a_kernel_for_packed_rows() -> None:

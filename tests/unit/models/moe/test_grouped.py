@@ -1,5 +1,7 @@
 """Grouped products are right for any routing, and ask little of a device."""
 
+from itertools import cycle
+
 import pytest
 import torch
 from hypothesis import given
@@ -11,7 +13,8 @@ from decentra.models.building import CPU, META
 from decentra.models.moe import grouped
 from decentra.models.moe.experts import expert_layers
 from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
-from decentra.models.moe.grouped import Grouped, Grouping, Loop, Stack, Tiles, best_grouping
+from decentra.models.moe.grouped import Grouped, Grouping, Loop, Stack, Tiles
+from decentra.models.moe.grouping_tuner import GroupingTuner
 from decentra.models.moe.offloading import Prefetcher
 from tests.support.mixtures import grouped_linear
 from tests.support.operation_counts import (
@@ -66,30 +69,19 @@ def test_each_row_meets_the_matrix_of_its_expert(
     )
 
 
-@pytest.mark.parametrize("trained", [(0,), (2, 3), (1, 3, 4), (5,)])
-def test_the_grouped_kernel_skips_the_gradients_of_frozen_experts(
-    trained: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    layer, _ = frozen_layer(bits=32)
-    exact = {number: torch.randn(SHAPE, requires_grad=True) for number in trained}
+def test_tiles_give_the_same_results_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    layer, _ = frozen_layer(bits=8)
+    exact = {number: torch.randn(SHAPE, requires_grad=True) for number in (1, 4)}
     stack = Stack(NUM_EXPERTS, SHAPE, exact, lambda device: layer.stack("up", device))
-    expert_S = torch.tensor([0, 0, 1, 2, 2, 2, 4, 4])
-    x_SI, grad_SO = torch.randn(8, SHAPE[1]), torch.randn(8, SHAPE[0])
-    expected, y_SO = (grouped_linear(each, x_SI, expert_S, stack) for each in (Loop, Grouped))
+    expert_S = torch.tensor([0] * 3 + [1] * 50 + [4] * 7 + [5] * 20)
+    x_SI = torch.randn(len(expert_S), SHAPE[1], requires_grad=True)
+    monkeypatch.setattr(grouped, "CPU_CHUNK_VALUES", 3 * SHAPE[0] * SHAPE[1])
 
-    num_rows = []
-    grouped_mm = torch.nn.functional.grouped_mm
-    monkeypatch.setattr(grouped, "SYNC_FLOPS", 0)  # as if the matrices were large
-    monkeypatch.setattr(
-        torch.nn.functional,
-        "grouped_mm",
-        lambda a, b, offs: num_rows.append(len(b)) or grouped_mm(a, b, offs=offs),
-    )
-    torch.testing.assert_close(
-        torch.autograd.grad(y_SO, list(exact.values()), grad_SO),
-        torch.autograd.grad(expected, list(exact.values()), grad_SO),
-    )
-    assert sum(num_rows) == sum(int(number) in trained for number in expert_S)
+    def results(grouping: type[Grouping]) -> tuple[Tensor, ...]:
+        y_SO = grouped_linear(grouping, x_SI, expert_S, stack)
+        return y_SO, *torch.autograd.grad(y_SO.sin().sum(), [x_SI, *exact.values()])
+
+    torch.testing.assert_close(results(Tiles), results(Loop), atol=1e-3, rtol=1e-4)
 
 
 def test_a_frozen_product_saves_nothing_for_the_backward_pass() -> None:
@@ -144,15 +136,32 @@ def test_qwen3_30b_on_a_gaming_card_is_offloaded_in_4_bits() -> None:
     assert any("each step fetches up to 130.5 GB" in reason for reason in plan.reasons)
 
 
-@pytest.mark.parametrize(("num_rows", "expected"), [(8, Tiles), (1024, Tiles), (16384, Loop)])
-def test_a_gpu_without_the_kernel_loops_over_large_products(
-    num_rows: int, expected: type[Grouping]
+@pytest.mark.parametrize("fastest", [Tiles, Loop])
+def test_the_fastest_grouping_is_kept(
+    fastest: type[Grouping], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    x_SI = torch.empty(num_rows, 512, device=META)
-    assert best_grouping(x_SI, 16, [(512, 512), (512, 256)]) is expected
+    """The fastest one has a slow first pass, a pause, and the longer batches."""
+    monkeypatch.setattr(torch.accelerator, "synchronize", lambda _device: None)
+    model = narrow_mixture(2, 8, META)
+    layers = list(expert_layers(model).values())
+    now_s = 0.0
+    delays_s = [1e6, 1e6]
+    tuner = GroupingTuner(model, META, torch.bfloat16, clock=lambda: now_s)
+    for turn in cycle((Tiles, Loop)):
+        if tuner.is_done:
+            break
+        with tuner.measure(num_tokens=300 if turn is fastest else 100):
+            assert {layer.grouping_type for layer in layers} == {turn}
+            now_s += 150 if turn is not fastest else delays_s.pop() if delays_s else 300
+    with tuner.measure(num_tokens=100):
+        assert {layer.grouping_type for layer in layers} == {fastest}
+
+
+def test_nothing_is_timed_on_a_cpu() -> None:
+    assert GroupingTuner(narrow_mixture(1, 8, CPU), CPU, torch.float32).is_done
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize(("num_own", "is_skewed"), [(4, True), (16, False)])
-def test_the_recipe_computes_only_what_it_needs(num_own: int, is_skewed: bool) -> None:
-    assert count_arithmetic(num_own=num_own, is_skewed=is_skewed) == 1
+@pytest.mark.parametrize(("num_own", "is_skewed"), [(1, True), (16, False)])
+def test_tiles_at_most_double_the_arithmetic(num_own: int, is_skewed: bool) -> None:
+    assert 1 <= count_arithmetic(num_own=num_own, is_skewed=is_skewed) <= 2
