@@ -62,9 +62,7 @@ BENCHMARKS = {
     "personal_invites": Benchmark("personal_invites", "own loop", is_resumable=False),
     "leakage": Benchmark("leakage", "pretraining", is_resumable=False),
     "network": Benchmark("network", "pretraining", is_resumable=False),
-    "step.cpu": Benchmark(
-        "step --only cpu --cases fineweb_edu,lora,qlora,expert_lora", None, False
-    ),
+    "step.cpu": Benchmark("step --only cpu --jobs 3", None, is_resumable=False),
     "step.gpu": Benchmark("step --only gpu", None, is_resumable=False),
     "round": Benchmark("round", "sync pretraining", is_resumable=False),
 }

@@ -1,11 +1,12 @@
-"""Compares the tokens per second of a peer's training step with TRL and the previous release.
+"""Compares the tokens per second of a peer's training step with TRL's.
 
     python -m tests.bench.step [--only cpu|gpu] [--cases NAME,...] [--trainers NAME,...]
 
-The models have random weights of real shapes, and the text is Python's standard library. On a CPU,
-they are shrunk to two narrow layers. On a GPU, decentra plans for the memory of a 24 GB card, and
-TRL gets the same micro-batches and activation checkpointing. Each MoE runs with the grouped kernel,
-if the GPU has one, and without it, as on a gaming GPU.
+The models have random weights of real shapes. SmolLM2 reads the chats of `peers/trades`, and the
+others read Python's standard library. TRL gets the same rows, micro-batches, precision and
+activation checkpointing, and runs with and without compilation and padding. On a GPU, decentra
+plans for the memory of a 24 GB card, and each MoE runs with the grouped kernel, if the GPU has one,
+and without it, as on a gaming GPU.
 
 A compiled trainer then gets other experts and a shorter micro-batch, to count recompilations. The
 case `swarm` measures a real peer and host. Each trainer has its own process, and only one is timed
@@ -26,7 +27,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from itertools import batched
+from itertools import batched, product
 from operator import contains
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -36,14 +37,12 @@ import torch
 import transformers
 
 from decentra.runs.run_dir import RunDir
-from decentra.runtime.devices import has_grouped_kernel
+from decentra.runtime.devices import cpu_has_bf16, has_grouped_kernel
 from decentra.runtime.units import GIB
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
-from tests.compatibility.releases import extract_package
 from tests.support.command_line import REPOSITORY
 from tests.support.processes import LocalCluster
 
-PREVIOUS_COMMIT = "80b2d0c6"
 TOKENIZER = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RECIPE = tomllib.loads((REPOSITORY / "peers/fineweb-edu.toml").read_text())["model"]["config"]
 MOE_1B = RECIPE | {
@@ -75,16 +74,17 @@ GRANITE_1B = {
     "num_experts_per_tok": 8,
     "vocab_size": 49_155,
 }
-CPU_SHAPE = {
-    "hidden_size": 128,
-    "num_hidden_layers": 2,
-    "num_attention_heads": 2,
-    "num_key_value_heads": 1,
-    "intermediate_size": 128,
+SMOLLM2_135M = {
+    "model_type": "llama",
+    "hidden_size": 576,
+    "intermediate_size": 1536,
+    "num_hidden_layers": 30,
+    "num_attention_heads": 9,
+    "num_key_value_heads": 3,
     "vocab_size": 49_152,
+    "max_position_embeddings": 8192,
 }
-CPU_ROWS = 4
-CPU_LENGTH = 128
+SMALL_MOE = {"hidden_size": 256, "head_dim": 64, "moe_intermediate_size": 256}  # with 8 experts
 SWARM_LINES_SKIPPED = 1  # progress lines that include the compilation
 
 
@@ -97,12 +97,14 @@ class Case:
         num_experts: The experts that decentra trains in each layer. TRL trains all.
         batch_size: The rows of a step.
         bits: The precision of the frozen weights, if the planner does not choose it.
+        is_for_cpu: Whether the case runs on a CPU. There, pretraining uses bytes as tokens.
     """
 
     config: dict[str, Any] = field(repr=False)
     num_experts: int
     batch_size: int
     bits: int | None = None
+    is_for_cpu: bool = False
 
     @property
     def is_pretraining(self) -> bool:
@@ -115,16 +117,29 @@ CASES = {
     "lora": Case(QWEN3_2B, num_experts=0, batch_size=8),
     "qlora": Case(QWEN3_2B, num_experts=0, batch_size=8, bits=4),
     "expert_lora": Case(GRANITE_1B, num_experts=11, batch_size=8),
+    "smollm2": Case(SMOLLM2_135M, num_experts=0, batch_size=4, is_for_cpu=True),
+    "small_moe": Case(SMALL_MOE, num_experts=8, batch_size=8, is_for_cpu=True),
 }
-# By name: the kind of trainer, and its arguments. `decentra` has the defaults, and
-# `decentra_compiled` runs only where those do not compile.
+# By name: the kind of trainer, and its arguments. `decentra` has the defaults.
 TRAINERS: dict[str, tuple[str, dict[str, Any]]] = {
     "decentra": ("decentra", {}),
+    "decentra_fp32": ("decentra", {"bf16": False}),
     "decentra_compiled": ("decentra", {"torch_compile": True}),
-    "previous": ("previous", {}),
     "trl": ("trl", {}),
     "trl_compiled": ("trl", {"torch_compile": True}),
+    "trl_padding_free": ("trl", {"padding_free": True}),
+    "trl_compiled_padding_free": ("trl", {"torch_compile": True, "padding_free": True}),
 }
+RIVALS = [name for name, (kind, _) in TRAINERS.items() if kind == "trl"]
+
+
+def is_informative(case: Case, trainer: str) -> bool:
+    """Returns whether a trainer differs from the others in this case."""
+    if trainer == "decentra_fp32":
+        return case.is_for_cpu and not case.is_pretraining and cpu_has_bf16()
+    if trainer == "decentra_compiled":
+        return case.is_for_cpu == case.is_pretraining
+    return not (case.is_pretraining and "padding_free" in trainer)
 
 
 class Workspace:
@@ -137,9 +152,6 @@ class Workspace:
         self.tokenizer = transformers.AutoTokenizer.from_pretrained(args.tokenizer)
         self.tokenizer.save_pretrained(root / "tokenizer")
         self._write_data()
-        self._previous = args.previous
-        if self._previous is None and "previous" in args.trainers:
-            self._previous = extract_package(PREVIOUS_COMMIT, root / "previous")
 
     def _write_data(self) -> None:
         files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
@@ -148,19 +160,23 @@ class Workspace:
         draw = random.Random(0)
         chats = []
         for start in range(0, 600 * 2000, 2000):
-            length = draw.randint(100, 1500 if self.has_gpu else 200)
+            length = draw.randint(100, 1500)
             turns = {
                 "user": corpus[start : start + 200],
                 "assistant": corpus[start + 200 :][:length],
             }
             chats.append({"messages": [{"role": role, "content": turns[role]} for role in turns]})
         documents = [{"text": text} for text in texts[: None if self.has_gpu else 10]]
-        for name, rows in (("documents", documents), ("chats", chats)):
+        files = sorted((REPOSITORY / "peers/trades").glob("*.jsonl"))
+        trades = [json.loads(line) for file in files for line in file.read_text().splitlines()]
+        draw.shuffle(trades)
+        for name, rows in (("documents", documents), ("chats", chats), ("trades", trades)):
             lines = [json.dumps(row) + "\n" for row in rows]
             (self.root / f"{name}.jsonl").write_text("".join(lines))
 
     def data(self, case: Case) -> Path:
-        return self.root / ("documents.jsonl" if case.is_pretraining else "chats.jsonl")
+        chats = "trades.jsonl" if case.is_for_cpu else "chats.jsonl"
+        return self.root / ("documents.jsonl" if case.is_pretraining else chats)
 
     def base(self, case: Case) -> Path:
         return self.root / case.config.get("model_type", "")
@@ -168,9 +184,8 @@ class Workspace:
     def save_base(self, case: Case) -> None:
         if case.is_pretraining or self.base(case).exists():
             return
-        values = case.config | ({} if self.has_gpu else CPU_SHAPE)
         config = transformers.AutoConfig.for_model(
-            **values, tie_word_embeddings=True, eos_token_id=self.tokenizer.eos_token_id
+            **case.config, tie_word_embeddings=True, eos_token_id=self.tokenizer.eos_token_id
         )
         with torch.device("cuda" if self.has_gpu else "cpu"):
             model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
@@ -179,33 +194,26 @@ class Workspace:
         del model
         torch.cuda.empty_cache()
 
-    def run_dir(self, name: str, is_previous: bool = False) -> Path:
-        return self.root / f"{name}{'-previous' if is_previous else ''}"
+    def run_dir(self, name: str) -> Path:
+        return self.root / name
 
-    def create_run(self, name: str, is_previous: bool) -> None:
+    def create_run(self, name: str) -> None:
         case = CASES[name]
-        batch_size = case.batch_size if self.has_gpu else CPU_ROWS
-        words = [
-            "init",
-            self.run_dir(name, is_previous),
-            "--peers",
-            1 if name == "fineweb_edu" else 3,
-        ]
-        words += ["--sft", f"per_device_train_batch_size={batch_size}"]
+        words = ["init", self.run_dir(name), "--peers", 1 if name == "fineweb_edu" else 3]
+        words += ["--sft", f"per_device_train_batch_size={case.batch_size}"]
         if case.num_experts:
             words += ["--num-experts", case.num_experts]
         if case.is_pretraining:
-            words += ["--tokenizer", self.root / "tokenizer/tokenizer.json"]
+            if not case.is_for_cpu:
+                words += ["--tokenizer", self.root / "tokenizer/tokenizer.json"]
             words += ["--upload", "20mbit", "--host-upload", "1gbit"]
-            words += ["--sft", f"max_length={1024 if self.has_gpu else CPU_LENGTH}"]
-            for key, value in (case.config | ({} if self.has_gpu else CPU_SHAPE)).items():
+            words += ["--sft", f"max_length={256 if case.is_for_cpu else 1024}"]
+            for key, value in case.config.items():
                 words += ["--set", f"model.config.{key}={json.dumps(value)}"]
         else:
             words += ["--model", self.base(case)]
         command = [sys.executable, "-P", "-m", "decentra.cli.main", *map(str, words)]
-        process = subprocess.run(
-            command, env=self._environment(is_previous), capture_output=True, text=True
-        )
+        process = subprocess.run(command, env=self._environment(), capture_output=True, text=True)
         assert process.returncode == 0, process.stderr
 
     def start_trial(self, name: str, trainer: str) -> subprocess.Popen[str]:
@@ -215,18 +223,18 @@ class Workspace:
         trial = {
             "trainer": kind,
             "sft": sft,
-            "run": str(self.run_dir(name, kind == "previous")),
+            "run": str(self.run_dir(name)),
             "base": str(self.base(case)),
             "data": str(self.data(case)),
             "bits": case.bits,
             "num_experts": case.num_experts,
             "kernels": ["default", "loop"] if has_kernel and case.num_experts else ["default"],
             "card_bytes": round(self.args.card_gib * GIB),
-            "window_steps": 1 if self.args.quick else 3 if case.is_pretraining else 6,
+            "window_steps": 1 if self.args.quick else 3 if case.is_pretraining else 4,
             "profiles": self.args.profile,
         }
         script = Path(__file__).with_name("step_trial.py")
-        environment = self._environment(kind == "previous")
+        environment = self._environment()
         environment["XDG_CACHE_HOME"] = str(self.root / "cache" / f"{name}-{trainer}")
         environment["XDG_STATE_HOME"] = environment["XDG_CACHE_HOME"]
         with self.log(name, trainer).open("w") as log:
@@ -242,9 +250,8 @@ class Workspace:
     def log(self, name: str, trainer: str) -> Path:
         return (self.args.logs or self.root) / f"{name}-{trainer}.log"
 
-    def _environment(self, is_previous: bool) -> dict[str, str]:
-        package = self._previous if is_previous else REPOSITORY
-        paths = [str(package), *filter(None, [os.environ.get("PYTHONPATH")])]
+    def _environment(self) -> dict[str, str]:
+        paths = [str(REPOSITORY), *filter(None, [os.environ.get("PYTHONPATH")])]
         return os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
 
 
@@ -305,23 +312,22 @@ def time_swarm(workspace: Workspace, seconds: float) -> dict[str, Any]:
 
 def measure(args: argparse.Namespace, has_gpu: bool) -> dict[str, Any]:
     """Returns the result of each trainer in each case."""
-    names = [name for name in args.cases if name in CASES]
+    names = [name for name in args.cases if name in CASES and CASES[name].is_for_cpu != has_gpu]
     trials = [
         (name, trainer)
         for name in names
         for trainer in args.trainers
-        if not (trainer == "decentra_compiled" and has_gpu and CASES[name].is_pretraining)
+        if is_informative(CASES[name], trainer)
     ]
-    has_swarm = "swarm" in args.cases
-    runs = {(name, trainer == "previous") for name, trainer in trials}
-    runs |= {("fineweb_edu", False)} if has_swarm else set()
+    has_swarm = has_gpu and "swarm" in args.cases
+    runs = {*names, "fineweb_edu"} if has_swarm else names
     results: dict[str, Any] = {name: {} for name in names}
     with TemporaryDirectory() as folder:
         workspace = Workspace(Path(folder), args, has_gpu)
         for name in names:
             workspace.save_base(CASES[name])
         with ThreadPoolExecutor(args.jobs) as pool:
-            list(pool.map(lambda run: workspace.create_run(*run), sorted(runs)))
+            list(pool.map(workspace.create_run, sorted(runs)))
         report_progress("the runs are created")
         for group in batched(trials, args.jobs, strict=False):
             for (name, trainer), result in zip(group, time_trials(workspace, group), strict=True):
@@ -331,10 +337,12 @@ def measure(args: argparse.Namespace, has_gpu: bool) -> dict[str, Any]:
     return results
 
 
-def slowest_ratio(results: dict[str, Any], names: Sequence[str], rival: str) -> float | None:
-    """Returns decentra's lowest speed relative to a rival, over these cases and their kernels."""
+def slowest_ratio(
+    results: dict[str, Any], names: Sequence[str], rivals: Sequence[str]
+) -> float | None:
+    """Returns decentra's lowest relative speed, over these cases, their kernels and the rivals."""
     ratios = []
-    for name in names:
+    for name, rival in product(names, rivals):
         own, other = (results.get(name, {}).get(key, {}) for key in ("decentra", rival))
         for kernel, tokens_per_s in other.get("tokens_per_s", {}).items():
             ratios.append(own.get("tokens_per_s", {}).get(kernel, 0) / tokens_per_s)
@@ -351,10 +359,9 @@ def summarise(results: dict[str, Any]) -> dict[str, Any]:
         outside_steps = 1 - results["swarm"]["tokens_per_s"] / alone["default"]
     return {
         "outside_steps": outside_steps,
-        "pretraining_over_trl": slowest_ratio(results, pretraining, "trl"),
-        "pretraining_over_trl_compiled": slowest_ratio(results, pretraining, "trl_compiled"),
-        "lora_over_trl": slowest_ratio(results, lora, "trl"),
-        "over_previous": slowest_ratio(results, list(CASES), "previous"),
+        "pretraining_over_trl": slowest_ratio(results, pretraining, ["trl"]),
+        "pretraining_over_trl_compiled": slowest_ratio(results, pretraining, ["trl_compiled"]),
+        "lora_over_trl": slowest_ratio(results, lora, RIVALS),
         "compiled_trials": sum("graph_breaks" in trial for trial in trials),
         "graph_breaks": sum(trial.get("graph_breaks", 0) for trial in trials),
         "recompilations": sum(trial.get("recompilations", 0) for trial in trials),
@@ -375,12 +382,11 @@ def main() -> None:
     parser.add_argument("--card-gib", type=float, default=23, help="the GPU memory to plan for")
     parser.add_argument("--swarm-s", type=float, default=90, help="how long to watch the swarm")
     parser.add_argument("--tokenizer", default=TOKENIZER)
-    parser.add_argument("--previous", type=Path, help="a folder with the previous release")
     parser.add_argument("--logs", type=Path, help="keep the trainers' output in this folder")
     parser.add_argument("--profile", action="store_true", help="log the slowest kernels")
     args = parser.parse_args()
     if args.quick:
-        args.cases, args.trainers = ["fineweb_edu"], ["decentra", "trl"]
+        args.cases, args.trainers = ["fineweb_edu", "small_moe"], ["decentra", "trl"]
     if args.only == "cpu":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
@@ -392,6 +398,9 @@ def main() -> None:
     else:
         result["cpu"] = summarise(measure(args, False))
         result |= {key: result["cpu"].pop(key) for key in ("graph_breaks", "recompilations")}
+        result["cpu_lora_over_trl"] = result["cpu"].pop("lora_over_trl")
+        cases = result["cpu"]["cases"]
+        result["cpu_bf16_over_fp32"] = slowest_ratio(cases, list(CASES), ["decentra_fp32"])
     print_result(result, args.json)
 
 

@@ -1,7 +1,6 @@
 """Times one trainer for `tests.bench.step`, in a process of its own.
 
-The process warms up, prints a line, and waits for a line on stdin before it times anything. It also
-runs with the package of the previous release, so it imports only names that both have.
+The process warms up, prints a line, and waits for a line on stdin before it times anything.
 
 Every trainer gets the same rows in every window of steps, so the warm-up has seen all shapes.
 """
@@ -24,7 +23,9 @@ from transformers.integrations import moe
 
 from decentra.config import PeerConfig
 from decentra.devices.footprint import peer_memory
-from decentra.models.moe.experts import named_projections
+from decentra.models.moe.experts import expert_layers, named_projections
+from decentra.models.moe.grouping_tuner import GroupingTuner
+from decentra.runs.loading import DTYPES
 from decentra.runtime import devices
 from decentra.simulation.recipe import open_run
 from decentra.train.recipe import make_trainer
@@ -69,9 +70,14 @@ class Timer(transformers.TrainerCallback):
     def run(self) -> Iterator[None]:
         """Yields whenever the trainer should make a step."""
         start_s = time.monotonic()
+        groupings = {}
+        layers = expert_layers(self.trainer.model).values()
         for kernel in self.trial["kernels"]:
             use_kernel(kernel)
+            yield from self.tune_grouping()
+            groupings[kernel] = next((layer.grouping_type for layer in layers), None)
             yield from self.window()
+        self.result["groupings"] = {key: each.__name__ for key, each in groupings.items() if each}
         self.result["warm_up_s"] = time.monotonic() - start_s
         num_graphs = counters["stats"]["unique_graphs"]
         if HAS_GPU:
@@ -81,6 +87,8 @@ class Timer(transformers.TrainerCallback):
 
         for kernel in self.trial["kernels"]:
             use_kernel(kernel)
+            for layer in layers:
+                layer.grouping_type = groupings[kernel]
             speeds = []
             for _ in range(NUM_WINDOWS):
                 speeds.append((yield from self.window()))
@@ -96,6 +104,13 @@ class Timer(transformers.TrainerCallback):
             self.result["recompilations"] = counters["stats"]["unique_graphs"] - num_graphs
             self.result["graph_breaks"] = len(self.trainer.compiler.failed)
         raise Finished
+
+    def tune_grouping(self) -> Iterator[None]:
+        if self.trial["trainer"] == "decentra":
+            tuner = GroupingTuner(self.trainer.model, self.trainer.args.device, torch.bfloat16)
+            self.trainer.grouping_tuner = tuner
+            while not tuner.is_done:
+                yield
 
     def window(self) -> Any:
         self.next_rows = cycle(self.rows)
@@ -160,7 +175,7 @@ def make_trl_trainer(run: Any, trial: dict[str, Any]) -> Any:
     rows = run.prepare_rows([trial["data"]], {}).train
     plan = run.plan(rows, {}, bits=trial["bits"])
     # With fp32 weights, transformers would multiply the experts in fp32.
-    dtype = torch.bfloat16 if HAS_GPU else torch.float32
+    dtype = DTYPES[plan.precision]
     models = transformers.AutoModelForCausalLM
     if run.manifest.is_adapter:
         options: dict[str, Any] = {"dtype": dtype, "device_map": plan.device, "use_kernels": False}
@@ -180,9 +195,9 @@ def make_trl_trainer(run: Any, trial: dict[str, Any]) -> Any:
         per_device_train_batch_size=plan.micro_batch_size,
         gradient_accumulation_steps=plan.accumulation_steps,
         activation_checkpointing=plan.workload.is_checkpointed,
-        max_length=run.manifest.max_length,
+        max_length=None,  # the rows are already truncated
         use_cpu=not HAS_GPU,
-        bf16=HAS_GPU,
+        bf16=plan.precision == "bf16",
         dataset_kwargs={"skip_prepare_dataset": True},
         report_to="none",
         disable_tqdm=True,
@@ -204,6 +219,7 @@ def main() -> None:
             trainer.train()
     if is_own:
         timer.result["micro_batches"] = trainer.split_batch(trainer.rows_per_step)
+        timer.result["precision"] = trainer.plan.precision
         timer.result["is_checkpointed"] = trainer.plan.workload.is_checkpointed
         if HAS_GPU:
             memory = peer_memory(run.manifest, trainer.plan.workload)
