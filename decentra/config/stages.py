@@ -17,8 +17,9 @@ from pydantic import Field, ValidationError, model_validator
 from decentra.config.dataset import DatasetSpec
 from decentra.config.formats import IMPLIED, describe_missing_feature
 from decentra.config.manifest import Manifest, RunKind
-from decentra.config.sections import FrozenConfig, StopSpec
+from decentra.config.sections import MIN_PRETRAINING_ROUNDS, FrozenConfig, StopSpec
 from decentra.errors import ConfigError
+from decentra.runtime.units import pluralise
 
 MAX_STAGES = 100  # Bounds the size of a snapshot of the run's state, which lists all stages.
 MAX_ENCODED_BYTES = 12_000  # Fits in a signed organiser command and can list about 1,000 files.
@@ -163,3 +164,12 @@ def list_datasets(manifest: Manifest, encoded_stages: Iterable[bytes]) -> list[D
     """Returns the public datasets of all stages, ordered from the oldest to the current one."""
     datasets = [manifest.dataset, *(decode_stage(encoded).dataset for encoded in encoded_stages)]
     return [dataset for dataset in datasets if dataset is not None]
+
+
+def few_rounds_warning(num_rounds: int) -> str:
+    """Returns the warning for a pretraining run whose budget lasts only this many rounds."""
+    return (
+        f"the budget lasts about {pluralise(num_rounds, 'round')}, but pretraining is less "
+        f"token-efficient with fewer than {MIN_PRETRAINING_ROUNDS}. To extend the run: "
+        f"decentra stage RUN_DIR --extend --rounds {MIN_PRETRAINING_ROUNDS - num_rounds}"
+    )

@@ -14,10 +14,10 @@ from dataclasses import replace
 from decentra.config import Manifest, bytes_per_s
 from decentra.config.sections import MAX_COUNT, MIN_PRETRAINING_ROUNDS
 from decentra.config.sft import MEASURED_ROUND_STEPS
+from decentra.config.stages import few_rounds_warning
 from decentra.devices import footprint, forecast
 from decentra.devices.plan import PlanRequest, allowed_bits
 from decentra.devices.run_forecast import GAMING_GPU_BYTES, count_passes, forecast_run
-from decentra.protocol.stages import few_rounds_warning
 from decentra.runtime.units import (
     DAY_S,
     GIB,

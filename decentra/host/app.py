@@ -73,9 +73,9 @@ lazy from decentra.gossip.service_pipe import serve_pipes
 lazy from decentra.host.publishing import Publisher
 lazy from decentra.monitoring.page import host_status, serve_host_page
 lazy from decentra.peer.agent import Agent
-lazy from decentra.peer.app import open_peer
 lazy from decentra.runs.access import RunAccess
 lazy from decentra.runs.reading.admissions import register_state_dir
+lazy from decentra.sidecar.app import open_peer
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,6 @@ from decentra.protocol.lineage import CommitId
 from decentra.protocol.messages import RoundCheckpoint, Term, next_number
 from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
-from decentra.runs.access import KNOWN_PEERS_FILE
 from decentra.runs.peer_state import check_state_dir
 from decentra.runs.run_dir import LOG_FILE, MANIFEST_FILE, RunDir
 from decentra.runtime.event_loop import locked_dir
@@ -108,7 +107,7 @@ def take_over(run: RunDir, source: Path) -> None:
             if is_fork:
                 first = peer_log.position.number - len(peer_log.tail) + 1
                 store.append([*peer_log.tail, *state.entries], first=first)
-        for name in (CONTACTS_FILE, KNOWN_PEERS_FILE):
+        for name in (CONTACTS_FILE, peer_state.KNOWN_PEERS_FILE):
             Folder(run.host).replace(name, peer.read(name) or b"")
 
 

@@ -66,7 +66,6 @@ from decentra.deltas.fragments.layout import Fragment, Transfer
 from decentra.deltas.fragments.unshared import UnsharedTensors
 from decentra.errors import DecentraError, ExitCode
 from decentra.ids import Digest, FragmentId
-from decentra.ipc.model_check import ModelDescription
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.messages import NO_DIGEST, ClockView
 from decentra.protocol.serialization import classes_by_tag
@@ -117,6 +116,31 @@ class StepReport:
     max_held_experts: int | None = None
     shards: ShardReport | None = None
     owes_evaluation: bool = False
+
+
+Shape = tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class ModelDescription:
+    """The tensors of a trainer's model, grouped by the roles that the trainer proposes for them.
+
+    Attributes:
+        parameters: The shapes of the parameters that the trainer can share.
+        buffers: The shapes of the floating-point buffers, which the run may share.
+        frozen: The shapes of the frozen tensors. The shape is None if a tensor cannot be loaded,
+            for example because it is quantized.
+        personal: The names of the tensors that stay local to this peer.
+        samples: A few values of each frozen matrix, as hex-encoded bf16.
+        meaning: Model settings that affect how the weights are interpreted, such as label ids.
+    """
+
+    parameters: dict[str, Shape]
+    buffers: dict[str, Shape] = field(default_factory=dict)
+    frozen: dict[str, Shape | None] = field(default_factory=dict)
+    personal: tuple[str, ...] = ()
+    samples: dict[str, str] = field(default_factory=dict)
+    meaning: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -39,7 +39,6 @@ from decentra.ids import Digest, FragmentId, get_experts, get_fragment_module
 from decentra.ipc import messages
 from decentra.ipc.memory_policy import describe_pause, must_pause_training
 from decentra.ipc.messages import TrainerSchedule
-from decentra.ipc.model_check import check_model
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_channel import TrainerChannel
 from decentra.protocol.evaluation import TrainingStats
@@ -238,19 +237,19 @@ class TrainerProxy:
         assert isinstance(hello, messages.TrainerHello)
         return cls(reader, writer, memory_fd=memory_fd, hello=hello, on_gone=on_gone)
 
+    @property
+    def model_description(self) -> messages.ModelDescription:
+        """The tensors of the trainer's model."""
+        return self._hello.model
+
     def start(self, layout: Layout, seed: int, state_dir: str = "") -> None:
         """Maps the shared memory, and sends the trainer its layout.
 
         Args:
-            layout: The run's layout.
+            layout: The run's layout. The caller must have checked that `model_description` fits it.
             seed: This peer's seed for shuffling data.
             state_dir: This peer's state directory.
-
-        Raises:
-            ManifestMismatch: The trainer's model does not match the run's model.
-            ConfigError: The trainer's model has a different adapter or configuration.
         """
-        check_model(self._hello.model, layout)
         self._start_message = messages.StartTraining(seed, state_dir)
         self.layout = layout
         self.memory = SharedMemory(self._memory_fd, layout)

@@ -8,12 +8,12 @@ from typing import Literal
 from decentra.config import Manifest
 from decentra.config.sections import MIN_PRETRAINING_ROUNDS
 from decentra.config.sft import MEASURED_ROUND_STEPS
+from decentra.config.stages import few_rounds_warning
 from decentra.monitoring.peer_reports import current_members
 from decentra.monitoring.report import PeerReport, RunReport
 from decentra.monitoring.summary import MAX_NAMED_PEERS
+from decentra.protocol.clipping_notices import allow_hint
 from decentra.protocol.run_state import RunState
-from decentra.protocol.stages import few_rounds_warning
-from decentra.runs.coverage import allow_hint
 from decentra.runtime.units import format_truncated_list
 from decentra.storage.rescued import rescued_path
 

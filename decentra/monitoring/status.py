@@ -30,13 +30,13 @@ from decentra.monitoring.run_warnings import (
 )
 from decentra.monitoring.summary import describe_traffic, headline
 from decentra.protocol import fragment_progress, results
+from decentra.protocol.clipping_notices import clipping_notices
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import PeerView, Role, Share, SwarmView
 from decentra.protocol.run_state import RunState
 from decentra.protocol.stages import compute_usage
 from decentra.runs.coverage import (
-    clipping_notices,
     long_rounds_warning,
     report_coverage,
     with_folder,

@@ -51,10 +51,10 @@ from decentra.peer.weights.weight_table import WeightTable
 from decentra.protocol import log, results, timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import Continuation, SignedLog
+from decentra.protocol.clipping_notices import OWN_DELTAS_CLIPPED, clipping_notices
 from decentra.protocol.log_encoding import SignedEntries, parse_link, without_signature
 from decentra.protocol.messages import ClockView, Goodbye, Hello, Rejected, Role, SwarmView
 from decentra.protocol.shards import ShardGrant
-from decentra.runs.coverage import OWN_DELTAS_CLIPPED, clipping_notices
 from decentra.runtime.transport.rate_limiter import LoopTime
 
 SWEEP_EVERY_S = timing.EXPIRY_S / 2

@@ -1,13 +1,19 @@
-"""Defines a peer's interfaces to the network, the disk and the worker thread.
+"""Defines a peer's interfaces to the network, the disk, the worker thread and the model's code.
 
-The simulator replaces them with in-memory implementations.
+`sidecar.app` supplies the real implementations, and the simulator replaces the I/O with in-memory
+ones.
+
+Shapes: N elements in a fragment, W words in a packed fragment.
 """
 
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from torch import Tensor
+
+from decentra.deltas.fragments.layout import Fragment
 from decentra.gossip.interfaces import Network
 from decentra.ids import Buffer
 from decentra.protocol.messages import Hello, PeerMessage, Term
@@ -60,6 +66,21 @@ class AveragingService(Protocol):
 
 
 @dataclass(frozen=True)
+class ModelFunctions:
+    """The only computations of a peer that depend on the kind of model. Both must be pure.
+
+    Attributes:
+        compute_initial: Returns a fragment's initial weights, fp32 [N]. It is called only if
+            `WeightRules.are_initial_computed`, and its result is checked against their digest.
+        pack: Converts a fragment's weights, fp32 [N], to the form in which the trainer stores them
+            while it does not train them, fp32 [W]. The mapping has the bits of each matrix.
+    """
+
+    compute_initial: Callable[[Fragment], Tensor]
+    pack: Callable[[Fragment, Tensor, Mapping[str, int]], Tensor]
+
+
+@dataclass(frozen=True)
 class Dependencies:
     """The external dependencies of a peer: network, storage, worker thread and event sink.
 
@@ -73,6 +94,7 @@ class Dependencies:
         rescued: Holds backups of this peer's weights, made when the host has lost recent rounds.
         compute: Runs blocking jobs in the worker thread.
         events: Receives log events and messages for the user.
+        model: The computations that depend on the kind of model.
         cpu_s: Returns the CPU time of the event loop's thread, which is used to rate-limit callers.
         num_threads: The number of parameter groups (fragments) that a `compute` job may process in
             parallel.
@@ -87,6 +109,7 @@ class Dependencies:
     rescued: RescuedCopies
     compute: Compute
     events: EventSink
+    model: ModelFunctions
     cpu_s: Callable[[], float] = time.thread_time
     num_threads: int = 1
     audit_log: AuditLog | None = None

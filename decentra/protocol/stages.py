@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from decentra.config import DatasetSpec, StopSpec
-from decentra.config.sections import MAX_COUNT, MIN_PRETRAINING_ROUNDS
+from decentra.config.sections import MAX_COUNT
 from decentra.config.stages import StageSpec
 from decentra.protocol.messages import ResumePoint
 from decentra.runtime.units import format_count, pluralise
@@ -69,12 +69,3 @@ def compute_usage(stages: Sequence[Stage], now: ResumePoint) -> list[ResumePoint
     """Returns the rounds and tokens trained in each stage, given the run's current counts."""
     ends = [*(stage.start for stage in stages[1:]), now]
     return [end.since(stage.start) for stage, end in zip(stages, ends, strict=True)]
-
-
-def few_rounds_warning(num_rounds: int) -> str:
-    """Returns the warning for a pretraining run whose budget lasts only this many rounds."""
-    return (
-        f"the budget lasts about {pluralise(num_rounds, 'round')}, but pretraining is less "
-        f"token-efficient with fewer than {MIN_PRETRAINING_ROUNDS}. To extend the run: "
-        f"decentra stage RUN_DIR --extend --rounds {MIN_PRETRAINING_ROUNDS - num_rounds}"
-    )

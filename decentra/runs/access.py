@@ -43,14 +43,18 @@ from decentra.protocol.auth.keys import Keypair, load_key, load_or_create_key
 from decentra.protocol.messages import Role
 from decentra.protocol.names import pseudonym
 from decentra.protocol.requests import GetBlob
-from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, LAYOUT_FILE, MANIFEST_FILE
+from decentra.runs.peer_state import (
+    CREDENTIALS_FILE,
+    KEY_FILE,
+    KNOWN_PEERS_FILE,
+    LAYOUT_FILE,
+    MANIFEST_FILE,
+)
 from decentra.runtime.system import EventSink, backoff
 from decentra.storage.contacts import read_contacts
 from decentra.storage.files import Folder
 lazy from decentra.gossip.network import GossipNetwork
 lazy from decentra.gossip.p2p.node import GossipNode
-
-KNOWN_PEERS_FILE = "known-peers.json"  # in a peer's state directory
 
 MAX_LAYOUT_BYTES = 64 << 20
 HOST = PeerId("the host")  # stands in for the host's peer id in a list of download sources

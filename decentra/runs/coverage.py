@@ -17,22 +17,15 @@ from typing import TypedDict
 
 from decentra.config import RunKind
 from decentra.protocol import log, participation
+from decentra.protocol.clipping_notices import allow_hint
 from decentra.protocol.messages import Role
 from decentra.protocol.run_state import RunState
 from decentra.runtime.system import shell_command
 from decentra.runtime.units import format_rounds
 
 MIN_COVERAGE = 0.9  # Lower coverage triggers a warning.
-# A peer's clipping threshold is twice the delta norm expected from its step count, and that count
-# is capped at a multiple of the median across peers. Warn if capped / declared steps is below this
-# ratio. Above it, the factor of two mostly makes up for the cap.
-MIN_COUNTED_FRACTION = 0.5
 # A peer with an ordinary amount of data keeps less than this only if its training is faulty.
 OUTLIER_FRACTION = 0.1
-OWN_DELTAS_CLIPPED = (
-    "this peer's deltas are much longer than the other peers', or oppose them, so the run leaves "
-    "out much of its training. If its learning rate is too high, correct it and join again"
-)
 # Warn at this many local steps per round, because peers with different data then drift apart.
 LONG_SLICE_STEPS = 100
 MAX_LISTED_PEERS = 16
@@ -102,22 +95,6 @@ def describe_coverage(coverage: Mapping[str, float]) -> str:
     if not coverage:
         return ""
     return f"coverage (the merged fraction of each peer's training): {_list_coverage(coverage)}"
-
-
-def clipping_notices(state: RunState) -> dict[str, str]:
-    """Returns a clipping warning, by name, for each peer with far more steps than the median."""
-    notices = {}
-    for name, fraction in participation.counted_fractions(state).items():
-        size = state.participants[name].data_size
-        if size is None or fraction >= MIN_COUNTED_FRACTION or state.is_stopping:
-            continue
-        rows = f" on {size.num_rows:,} rows" if size.num_rows else ""
-        notices[name] = (
-            f"{name} declares {size.num_steps:,} steps{rows}, far more than most peers. Its deltas "
-            f"are clipped as if it took {fraction * size.num_steps:,.0f}, so much of its training "
-            f"may be lost. {allow_hint(name)}"
-        )
-    return notices
 
 
 def long_rounds_warning(state: RunState) -> list[str]:
@@ -253,14 +230,6 @@ def _explain_clipping(
     return (
         "This peer may have much more data or different topics, may have changed its data or ended "
         f"its loop early, or may be malicious. {allow_hint(participant.name)}"
-    )
-
-
-def allow_hint(name: str) -> str:
-    """Returns the `decentra allow` command for this peer, with a warning about its risk."""
-    return (
-        "Without clipping, this peer could degrade the model, so the organiser should exempt it "
-        f"only if it is trusted:{_format_command('allow', name)}"
     )
 
 

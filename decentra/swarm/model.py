@@ -17,12 +17,14 @@ from pathlib import Path
 from torch import nn
 from torch.optim import LBFGS, Optimizer
 
-from decentra.deltas.fragments.layout import Layout, Transfer
+from decentra.deltas.fragments.layout import LORA_SCALE, Layout, Transfer
 from decentra.errors import ConfigError
 from decentra.ids import FragmentId
-from decentra.ipc.model_check import ModelDescription, describe_tensors
+from decentra.ipc.messages import ModelDescription
+from decentra.models.hf.model_settings import extract_model_settings
+from decentra.models.sharing.frozen_samples import frozen_samples
 from decentra.models.sharing.layer_settings import describe_differences, get_layer_settings
-from decentra.models.sharing.roles import Roles
+from decentra.models.sharing.roles import Roles, has_plain_values
 from decentra.models.sharing.shared import SharedModel
 from decentra.models.sharing.tokenizer_settings import describe_tokenizer_difference
 from decentra.runtime.ranks import Ranks
@@ -181,3 +183,22 @@ class TrainerModel(SharedModel):
             self.transfer(transfer, fragment, ranks)
         self.writes.sample.remember()
         self.tensors.remember_buffers()
+
+
+def describe_tensors(model: nn.Module, roles: Roles) -> ModelDescription:
+    """Returns the description of a model. With FSDP2, all ranks must call it."""
+    frozen = {}
+    for name, entry in roles.frozen.items():
+        frozen[name] = entry.shape if has_plain_values(entry.tensor) else None
+    samples = frozen_samples(model, {**roles.shared, **roles.personal})
+    # A tied matrix has several names, but only the first has a role and can be loaded from the run.
+    # Drop the samples for its other names.
+    sampled_names = {*frozen, LORA_SCALE}
+    return ModelDescription(
+        parameters={name: entry.shape for name, entry in roles.parameters.items()},
+        buffers={name: entry.shape for name, entry in roles.buffers.items()},
+        frozen=frozen,
+        personal=tuple(roles.personal),
+        samples={name: sample for name, sample in samples.items() if name in sampled_names},
+        meaning=extract_model_settings(model, [entry.tensor for entry in roles.personal.values()]),
+    )

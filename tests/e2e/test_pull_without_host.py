@@ -11,9 +11,9 @@ import pytest
 
 from decentra.errors import ConfigError
 from decentra.ids import compute_digest
-from decentra.peer.final_model import save_final_model
 from decentra.protocol.auth.invite import parse_invite
 from decentra.protocol.requests import GetBlob
+from decentra.runs.exporting.final_model import save_final_model
 from decentra.runs.reading.sources import open_source
 from decentra.runs.run_dir import RunDir
 from decentra.storage.files import Folder

@@ -18,8 +18,10 @@ from decentra.averaging.rollbacks import RollbackCommand
 from decentra.averaging.service import Service
 from decentra.errors import DecentraError, RunOver, Superseded, Unreachable
 from decentra.ids import MAX_EXPERTS, FragmentId, PeerId, compute_digest
+from decentra.models.moe.packing import pack_fragment
+from decentra.models.new_adapter import new_adapter_vector
 from decentra.peer.agent import Agent
-from decentra.peer.dependencies import Dependencies
+from decentra.peer.dependencies import Dependencies, ModelFunctions
 from decentra.peer.sending.delta_tracker import Delta
 from decentra.protocol import log
 from decentra.protocol.auth.credentials import TrustChain
@@ -493,6 +495,7 @@ class World:
             rescued=machine.disk.rescued,
             compute=machine.worker,
             events=self.recorder(machine.peer),
+            model=ModelFunctions(compute_initial=new_adapter_vector, pack=pack_fragment),
             cpu_s=lambda: 0.0,  # real time would make a seed's history vary
         )
         agent = Agent(

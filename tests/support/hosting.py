@@ -17,7 +17,6 @@ from decentra.gossip.network import GossipNetwork
 from decentra.host import app
 from decentra.host.service import RunningService, averaging_service
 from decentra.peer.agent import Agent
-from decentra.peer.app import open_peer
 from decentra.protocol.auth.credentials import Token, TrustChain, get_token
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair, load_key
@@ -28,6 +27,7 @@ from decentra.runs.access import gossip_network, open_access
 from decentra.runs.peer_state import KEY_FILE
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import run_in_background
+from decentra.sidecar.app import open_peer
 from tests.support.recorder import Recorder
 from tests.support.runs import ENDLESS, scratch_run
 

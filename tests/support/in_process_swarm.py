@@ -25,6 +25,7 @@ from decentra.ipc.sidecar import SidecarProcess
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerProxy
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.runs.run_dir import RunDir
+from decentra.sidecar.model_check import check_model
 from decentra.swarm.swarm import Swarm
 from decentra.swarm.trainer_swarm import TrainerSwarm
 from tests.support.digests import fake_digest
@@ -127,6 +128,7 @@ async def start_training(
         return _frozen_files[layout.unshared]
 
     frozen_file = _frozen_files.get(layout.unshared)
+    check_model(proxy.model_description, layout)
     proxy.start(layout, seed=1, state_dir="" if frozen_file is None else str(frozen_file.parent))
     await proxy.provide_frozen(fetch_frozen)
     await proxy.set_trained(frozenset(fragment.id for fragment in layout.fragments))

@@ -145,8 +145,8 @@ def run_peer_process(
     is_for_recipe: bool = False,
 ) -> dict[str, Any]:
     """Runs a sidecar, or a storage peer if `descriptors` is empty, and returns its result."""
-    from decentra.peer.app import run_peer
     from decentra.runtime.event_loop import run_main
+    from decentra.sidecar.app import run_peer
 
     async def main(stop: StopRequest) -> dict[str, Any]:
         retry_for_s = options.retry_for_s

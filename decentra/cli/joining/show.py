@@ -44,11 +44,11 @@ lazy from decentra.deltas.fragments.unshared import describe_names, to_patterns
 lazy from decentra.devices.forecast import forecast_resources
 lazy from decentra.ids import BUFFER_MODULES
 lazy from decentra.protocol.auth.invite import Invite, is_invite
-lazy from decentra.protocol.removal import describe_withdrawal, withdrawal_report
 lazy from decentra.protocol.run_state import RunState
 lazy from decentra.runs.descriptions import base_model_name
 lazy from decentra.runs.reading.folder_reader import read_run_state
 lazy from decentra.runs.reading.reader import open_reader
+lazy from decentra.runs.removal import describe_withdrawal, withdrawal_report
 lazy from decentra.runs.run_dir import INVITE_FILE, MANIFEST_FILE, RunDir
 lazy from decentra.runtime.event_loop import run_once
 

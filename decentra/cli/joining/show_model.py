@@ -19,7 +19,7 @@ from decentra.models.ancestry.withdrawal import (
     plan_withdrawal,
 )
 from decentra.modular.retraining import Retraining, plan_retraining
-from decentra.protocol.removal import EXACT_ALTERNATIVE
+from decentra.runs.removal import EXACT_ALTERNATIVE
 from decentra.runtime.system import shell_command
 from decentra.runtime.units import format_truncated_list, pluralise
 

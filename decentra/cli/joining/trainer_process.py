@@ -44,10 +44,10 @@ lazy from decentra.ipc.sidecar import (
     spawn_recipe_sidecar,
 )
 lazy from decentra.models.hf.attention import read_eager_attention
-lazy from decentra.peer.final_model import save_final_model
 lazy from decentra.protocol.auth.invite import Invite
 lazy from decentra.protocol.placement import check_experts
 lazy from decentra.runs.cache import cached_manifest, model_folder
+lazy from decentra.runs.exporting.final_model import save_final_model
 lazy from decentra.runs.peer_state import expected_share_size, owned_share_size
 lazy from decentra.runtime import interrupts
 lazy from decentra.runtime.event_loop import run_once

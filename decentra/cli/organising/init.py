@@ -40,11 +40,11 @@ lazy from decentra.devices.feasibility import find_problems
 lazy from decentra.devices.footprint import is_large
 lazy from decentra.devices.forecast import forecast_resources, lr_warning
 lazy from decentra.protocol.placement import num_needed_members
-lazy from decentra.protocol.removal import describe_withdrawal, withdrawal_report
 lazy from decentra.runs.creating.dataset_listing import list_dataset
 lazy from decentra.runs.creating.link_codecs import describe_faster_host
 lazy from decentra.runs.creating.recipe import Lora
 lazy from decentra.runs.model_names import check_base_model
+lazy from decentra.runs.removal import describe_withdrawal, withdrawal_report
 lazy from decentra.runs.run_dir import RunDir, new_run
 
 OPTION_GROUPS = {

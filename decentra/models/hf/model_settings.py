@@ -1,9 +1,9 @@
 """Extracts the model settings that must match across peers for their weights to be compatible.
 
 Two models with identical tensor shapes can still differ in label order or in the number of
-attention heads. A run records such settings, and `ipc.model_check` compares each peer's settings
-with the recorded values. Only keys that are present on both sides are compared. Personal tensors
-stay local to each peer, so the settings of fully personal modules may differ.
+attention heads. A run records such settings, and `sidecar.model_check` compares each peer's
+settings with the recorded values. Only keys that are present on both sides are compared. Personal
+tensors stay local to each peer, so the settings of fully personal modules may differ.
 
 Every setting that transformers reads is compared unless this module explicitly excludes it.
 Comparing too many settings is the safer mistake: it causes an error that reports the key, whereas

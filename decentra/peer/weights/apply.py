@@ -13,7 +13,7 @@ with the hash of the resulting weights.
 Shapes: N is the number of elements in a fragment.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -24,13 +24,14 @@ from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import FragmentId
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import TrainerProgress
-from decentra.models.moe.packing import pack_fragment
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import log
 from decentra.runtime.system import map_in_threads
 from decentra.storage.fragment_files import AppliedUpdate
 from decentra.storage.fragment_store import ROUNDS_PER_CHECKPOINT, FragmentStore, decode_weights
 from decentra.storage.replica_state import PendingChange
+
+Packer = Callable[[Tensor], Tensor]  # `ModelFunctions.pack` for one fragment
 
 
 @dataclass(frozen=True)
@@ -43,13 +44,13 @@ class LiveFragment:
         tracker: Records which local steps have been merged. It is a copy, which the job modifies in
             place. None if this peer does not train the fragment.
         progress: The trainer's steps and tokens so far.
-        packed_bits: The bit width of each matrix that the trainer stores quantized, by name.
+        pack: Quantizes the weights for the trainer. None if the trainer stores them exactly.
     """
 
     memory: SharedMemory | None
     tracker: DeltaTracker | None
     progress: TrainerProgress
-    packed_bits: Mapping[str, int] = field(default_factory=dict)
+    pack: Packer | None = None
 
 
 @dataclass(frozen=True)
@@ -197,16 +198,15 @@ def _reload_live(
         live.tracker.settle(change.fragment_state, change.own_delta)
         live.tracker.forget(live.progress if drops_progress else None)
     if live.memory is not None:
-        put_weights(live.memory, store, live.packed_bits)
+        put_weights(live.memory, store, live.pack)
 
 
-def put_weights(memory: SharedMemory, store: FragmentStore, packed_bits: Mapping[str, int]) -> None:
-    """Sends committed weights to the trainer, quantized if `packed_bits` is not empty."""
-    fragment = store.fragment
-    if packed_bits:
-        memory.put("load-packed", fragment.id, pack_fragment(fragment, store.values_N, packed_bits))
+def put_weights(memory: SharedMemory, store: FragmentStore, pack: Packer | None) -> None:
+    """Sends committed weights to the trainer, quantized by `pack` if it is given."""
+    if pack is None:
+        memory.put("load", store.fragment.id, store.values_N)
     else:
-        memory.put("load", fragment.id, store.values_N)
+        memory.put("load-packed", store.fragment.id, pack(store.values_N))
 
 
 def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor) -> None:

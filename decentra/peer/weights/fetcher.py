@@ -5,7 +5,7 @@ The host announces each update by its hash only. The peer queues the outstanding
 update or the fragment's full weights.
 
 This module prefetches the bytes (the payload) for the head of each queue, with limits on
-concurrency and memory. It tries the local disk first, recomputes a new adapter's initial weights,
+concurrency and memory. It tries the local disk first, computes initial weights where it can,
 and otherwise downloads from other peers or the host. Failed fetches are retried, and an unavailable
 update is replaced by a download of the full weights.
 """
@@ -85,7 +85,7 @@ class Fetcher:
         return fetched.payload
 
     def can_compute(self, change: PendingChange) -> bool:
-        """Returns whether a change's payload is the initial weights of a new adapter."""
+        """Returns whether a change's payload is initial weights that this peer can compute."""
         manifest = self._view.state.manifest
         is_initial = change.digest == manifest.initial_checkpoint[change.fragment]
         return is_initial and manifest.model.has_new_adapter
@@ -163,7 +163,7 @@ class Fetcher:
     async def _get(self, change: PendingChange) -> bytes:
         payload = await self._weights.read(change.fragment, change.digest)
         if payload is None and self.can_compute(change):
-            payload = await self._weights.compute_new_adapter(change.fragment, change.digest)
+            payload = await self._weights.compute_initial(change.fragment, change.digest)
         if payload is not None:
             return payload
         state = change.fragment_state

@@ -11,9 +11,7 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from decentra.config import Manifest
 from decentra.deltas.fragments.vectors import FLOAT_BYTES
-from decentra.devices.forecast import describe_writes
 from decentra.ipc.memory_policy import RESERVE_BYTES
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer.weights.weight_table import WeightTable
@@ -33,23 +31,23 @@ class Residency:
     """Moves other peers' experts between RAM and mapped files, and warns about disk writes.
 
     Args:
-        manifest: The run's immutable configuration.
         weights: This peer's copy of the global weights.
         events: Receives messages for the user.
         available_bytes: Returns how much more memory this process can currently allocate.
+        describe_writes: Converts the bytes written per round to a total that users can judge.
     """
 
     def __init__(
         self,
-        manifest: Manifest,
         weights: WeightTable,
         events: EventSink,
         available_bytes: Callable[[], int],
+        describe_writes: Callable[[float], str],
     ) -> None:
-        self._manifest = manifest
         self._weights = weights
         self._events = events
         self._available_bytes = available_bytes
+        self._describe_writes = describe_writes
         self._reported_bytes = 0
 
     async def track_free_memory(self, trainer: TrainerProxy | None) -> None:
@@ -95,7 +93,7 @@ class Residency:
             notice = (
                 f"memory is low, so {format_gib(mapped_bytes)} of other peers' experts stay on "
                 "disk. Every round rewrites them: "
-                f"{describe_writes(self._manifest, mapped_bytes)}, which wears out an SSD. Close "
+                f"{self._describe_writes(mapped_bytes)}, which wears out an SSD. Close "
                 "other programs, or use a machine with more memory"
             )
         elif self._reported_bytes and not mapped_bytes:

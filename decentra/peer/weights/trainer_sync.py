@@ -18,7 +18,7 @@ from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import MAX_IN_FLIGHT_ELEMENTS, TrainerProxy
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.sending.delta_tracker import DeltaTracker
-from decentra.peer.weights.apply import LiveFragment, put_weights
+from decentra.peer.weights.apply import LiveFragment, Packer, put_weights
 from decentra.peer.weights.weight_table import WeightTable
 from decentra.storage.fragment_store import FragmentStore
 
@@ -66,7 +66,7 @@ class TrainerSync:
             memory=None if self.trainer.is_paused else self.trainer.memory,
             tracker=copy(self._trackers.get(fragment)),
             progress=self.trainer.get_progress(fragment),
-            packed_bits=self.trainer.get_packed_bits(fragment),
+            pack=self._get_packer(fragment),
         )
 
     async def apply_placement(self, experts: tuple[int, ...]) -> None:
@@ -106,8 +106,8 @@ class TrainerSync:
         async for batch in self.batches(fragments):
             async with self._weights.lock:
                 stores = [self._weights[fragment] for fragment in batch]
-                bits = [self.trainer.get_packed_bits(fragment) for fragment in batch]
-                await self._deps.compute(_load_weights, self.trainer.memory, stores, bits)
+                packers = [self._get_packer(fragment) for fragment in batch]
+                await self._deps.compute(_load_weights, self.trainer.memory, stores, packers)
             self.trainer.send_pending()
 
     async def discard_progress(self, fragments: Collection[FragmentId]) -> None:
@@ -155,6 +155,13 @@ class TrainerSync:
             await self.trainer.wait_for_capacity()
             yield batch
 
+    def _get_packer(self, fragment: FragmentId) -> Packer | None:
+        bits = self.trainer.get_packed_bits(fragment)
+        if not bits:
+            return None
+        pack, layout = self._deps.model.pack, self._weights.layout[fragment]
+        return lambda values_N: pack(layout, values_N, bits)
+
     def _new_tracker(self, fragment: FragmentId) -> DeltaTracker:
         progress = self.trainer.get_progress(fragment)
         return DeltaTracker(
@@ -166,7 +173,7 @@ class TrainerSync:
 
 
 def _load_weights(
-    memory: SharedMemory, stores: Sequence[FragmentStore], bits: Sequence[Mapping[str, int]]
+    memory: SharedMemory, stores: Sequence[FragmentStore], packers: Sequence[Packer | None]
 ) -> None:
-    for store, packed_bits in zip(stores, bits, strict=True):
-        put_weights(memory, store, packed_bits)
+    for store, pack in zip(stores, packers, strict=True):
+        put_weights(memory, store, pack)

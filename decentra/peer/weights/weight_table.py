@@ -8,7 +8,7 @@ Terms:
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import BinaryIO
 
@@ -18,7 +18,6 @@ from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.deltas.fragments.vectors import as_bytes
 from decentra.errors import IntegrityError
 from decentra.ids import Digest, FragmentId, compute_digest, get_experts
-from decentra.models.new_adapter import new_adapter_vector
 from decentra.peer.dependencies import Dependencies
 from decentra.protocol import fragment_progress, log
 from decentra.protocol.messages import NO_DIGEST, RoundCheckpoint
@@ -222,13 +221,18 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
             await compute(add_updates, blobs, fragment, values_N, steps)
         return await compute(_verified_blob, values_N, files.newest_weights)
 
-    async def compute_new_adapter(self, fragment: FragmentId, digest: Digest) -> bytes | None:
-        """Returns a new adapter's initial weights of a fragment, if they have this digest."""
-        return await self._deps.compute(_new_adapter_blob, self.layout[fragment], digest)
+    async def compute_initial(self, fragment: FragmentId, digest: Digest) -> bytes | None:
+        """Computes a fragment's initial weights, and returns them if they have this digest."""
+        compute_values = self._deps.model.compute_initial
+        return await self._deps.compute(
+            _initial_blob, compute_values, self.layout[fragment], digest
+        )
 
 
-def _new_adapter_blob(fragment: Fragment, digest: Digest) -> bytes | None:
-    return _verified_blob(new_adapter_vector(fragment), digest)
+def _initial_blob(
+    compute_values: Callable[[Fragment], Tensor], fragment: Fragment, digest: Digest
+) -> bytes | None:
+    return _verified_blob(compute_values(fragment), digest)
 
 
 def _verified_blob(values_N: Tensor, digest: Digest) -> bytes | None:

@@ -24,10 +24,10 @@ from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log import FragmentState
 from decentra.protocol.log_encoding import parse_entry, without_signature
 from decentra.protocol.messages import RestorePoint, RoundCheckpoint
-from decentra.protocol.removal import Removal, plan_removal
 from decentra.runs.exporting.newest_weights import NewestWeights, TooSlow
 from decentra.runs.exporting.weight_average import mean_of_last, num_entries_to_read, updates_before
 from decentra.runs.reading.reader import RunReader
+from decentra.runs.removal import Removal, plan_removal
 from decentra.runtime import activity
 from decentra.runtime.units import format_rounds
 from decentra.storage.fragment_files import MAX_INDEX_BYTES, FragmentFiles, RoundIndex

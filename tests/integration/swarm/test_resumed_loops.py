@@ -34,8 +34,8 @@ from decentra import Swarm
 from decentra.errors import ConfigError
 from decentra.ids import RunId
 from decentra.ipc.messages import TrainerSchedule
-from decentra.peer.state_dir import bind_to_run
 from decentra.protocol.auth.invite import Invite
+from decentra.runs.peer_state import bind_to_run
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.positions import PositionFile
 from decentra.swarm.resuming import resume_rows, resume_schedule

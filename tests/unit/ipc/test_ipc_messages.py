@@ -10,7 +10,7 @@ from decentra.deltas.fragments.unshared import StoredTensor, UnsharedTensors
 from decentra.errors import ExitCode
 from decentra.ids import FragmentId
 from decentra.ipc import messages
-from decentra.ipc.model_check import ModelDescription
+from decentra.ipc.messages import ModelDescription
 from decentra.ipc.shared_memory import create_memory
 from decentra.ipc.sidecar import SidecarProcess
 

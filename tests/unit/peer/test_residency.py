@@ -1,6 +1,7 @@
 """Other peers' experts are in memory as far as they fit, and the user learns what the rest cost."""
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +9,7 @@ import pytest
 import torch
 
 from decentra.deltas.fragments import layout as layout_module
+from decentra.devices.forecast import describe_writes
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.weights.residency import AMPLE_SPARE_BYTES, MIN_SPARE_BYTES, Residency
 from decentra.peer.weights.weight_table import WeightTable
@@ -31,9 +33,11 @@ class Machine:
         self.available_bytes = 100 * GIB
         self.notices: list[str] = []
         blobs = BlobStore(folder / "blobs")
-        ports = Dependencies(None, None, blobs, blobs, Folder(folder), None, compute, self)
+        ports = Dependencies(None, None, blobs, blobs, Folder(folder), None, compute, self, None)
         self.weights = WeightTable(layout, ports, is_storage_peer=False)
-        self.residency = Residency(manifest, self.weights, self, lambda: self.available_bytes)
+        self.residency = Residency(
+            self.weights, self, lambda: self.available_bytes, partial(describe_writes, manifest)
+        )
         for fragment in layout.fragments:
             values_N = torch.randn(fragment.num_elements)
             empty = self.weights.empty_store(fragment.id)

@@ -8,8 +8,9 @@ import torch
 from torch import Tensor, nn
 
 from decentra.deltas.fragments.layout import Layout
-from decentra.ipc.model_check import check_model, describe_tensors
 from decentra.models.sharing.roles import assign_roles
+from decentra.sidecar.model_check import check_model
+from decentra.swarm.model import describe_tensors
 
 TOKENS_BT = torch.tensor([[1, 5, 9, 42, 7]])
 

@@ -17,6 +17,7 @@ from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol import log
+from decentra.protocol.clipping_notices import clipping_notices
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log_encoding import NumberedEntry
 from decentra.protocol.messages import (
@@ -29,7 +30,7 @@ from decentra.protocol.messages import (
 )
 from decentra.protocol.names import pseudonym
 from decentra.protocol.run_state import RunState
-from decentra.runs.coverage import clipping_notices, report_coverage, without_experts
+from decentra.runs.coverage import report_coverage, without_experts
 from decentra.runs.exporting.training_record import sync_record, with_public_names
 from decentra.runs.result import report_result
 from decentra.runtime.logs import RepeatFilter

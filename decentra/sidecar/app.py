@@ -16,21 +16,20 @@ from typing import Any
 import torch
 
 from decentra.config import PeerConfig, bytes_per_s
-from decentra.devices.forecast import max_host_threads
+from decentra.devices.forecast import describe_writes, max_host_threads
 from decentra.devices.memory import available_bytes
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
 from decentra.ids import PeerId, Principal, peer_seed
 from decentra.ipc.trainer_proxy import TrainerProxy
-from decentra.peer import state_dir
+from decentra.models.moe.packing import pack_fragment
+from decentra.models.new_adapter import new_adapter_vector
 from decentra.peer.agent import Agent
-from decentra.peer.dependencies import Dependencies
+from decentra.peer.dependencies import Dependencies, ModelFunctions
 from decentra.peer.metrics import report_metrics
 from decentra.peer.network.routes import RouteMonitor
-from decentra.peer.run_files import fetch_run_files
 from decentra.peer.tasks import report_failure
 from decentra.peer.weights.evaluation_server import EvaluationServer
 from decentra.peer.weights.residency import Residency
-from decentra.peer.work import persist_counters
 from decentra.protocol import timing
 from decentra.protocol.addresses import is_hidden
 from decentra.protocol.auth.invite import Invite
@@ -49,7 +48,11 @@ from decentra.runs.peer_state import (
     BLOBS_DIR,
     FILES_DIR,
     KEY_FILE,
+    bind_to_run,
     claim_state_dir,
+    delete_weights,
+    has_large_weights,
+    rescued_copies,
     save_share_size,
 )
 from decentra.runs.reading.admissions import register_state_dir
@@ -60,6 +63,9 @@ from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_ta
 from decentra.runtime.libraries import annotate_version_errors
 from decentra.runtime.logs import LogEvents
 from decentra.runtime.system import EventSink, Worker, count_cores
+from decentra.sidecar.model_check import check_model
+from decentra.sidecar.run_files import fetch_run_files
+from decentra.sidecar.work import persist_counters
 from decentra.storage.audit_log import AuditLog
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.slices import SLICES_DIR
@@ -108,7 +114,7 @@ async def run_peer(
         start_s = time.monotonic()
         wait_s = PREDECESSOR_EXIT_S if job.is_rank() else 0.0
         stack.enter_context(locked_dir(root, FOLDER_IN_USE, wait_s))
-        state_dir.bind_to_run(root, invite, is_chosen_by_user=config.dir is not None)
+        bind_to_run(root, invite, is_chosen_by_user=config.dir is not None)
         if config.dir is not None:
             register_state_dir(invite.run_id, root)
         name = config.name or pseudonym(load_or_create_key(root / KEY_FILE).peer_id)
@@ -122,9 +128,9 @@ async def run_peer(
         events.emit("state-dir", reason=f"has its state directory in {root}")
         if trainer is not None:
             with annotate_version_errors(access.manifest.libraries):
-                identity = get_peer_name(invite) or access.key.peer_id
-                seed = peer_seed(access.manifest.seed, identity)
-                trainer.start(access.layout, seed, str(root.absolute()))
+                check_model(trainer.model_description, access.layout)
+            seed = peer_seed(access.manifest.seed, get_peer_name(invite) or access.key.peer_id)
+            trainer.start(access.layout, seed, str(root.absolute()))
             trainer.on_memory_notice = lambda notice: events.emit("memory-state", reason=notice)
             if access.layout.unshared.stored:
                 frozen_coro = trainer.provide_frozen(partial(cache_frozen_tensors, access, events))
@@ -140,9 +146,9 @@ async def run_peer(
         result = _summarise(agent, invite, root, elapsed_s=time.monotonic() - start_s)
         if agent.trainer_sync is not None:
             await _stop_trainer(agent, agent.trainer_sync.trainer, result)
-        is_large = state_dir.has_large_weights(access.manifest)
+        is_large = has_large_weights(access.manifest)
         if is_large and not saves_model and agent.view.swarm.is_over:  # the host keeps a copy
-            state_dir.delete_weights(root)
+            delete_weights(root)
     events.emit("leaving", reason=reason)
     return result
 
@@ -185,9 +191,10 @@ async def open_peer(
         blobs=host_blobs or BlobStore(root / BLOBS_DIR, read_only_folders=(root / FILES_DIR,)),
         slices=BlobStore(root / SLICES_DIR),
         disk=Folder(root),
-        rescued=state_dir.rescued_copies(root),
+        rescued=rescued_copies(root),
         compute=worker,
         events=events,
+        model=ModelFunctions(compute_initial=new_adapter_vector, pack=pack_fragment),
         num_threads=num_threads,
         audit_log=None if trainer is None else AuditLog(root),
     )
@@ -209,7 +216,8 @@ async def open_peer(
     persist_counters(stack, agent)
     run_optional_task(stack, routes.run(), events)
     if access.layout.is_large:
-        residency = Residency(access.manifest, agent.replica.weights, events, available_bytes)
+        describe_wear = partial(describe_writes, access.manifest)
+        residency = Residency(agent.replica.weights, events, available_bytes, describe_wear)
         run_optional_task(stack, residency.track_free_memory(trainer), events)
     if gossip is not None:
         await gossip.serve(partial(_serve_stream, agent, access, gossip))

@@ -7,7 +7,7 @@ import pytest
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
 from decentra.protocol.messages import Share
-from decentra.protocol.removal import plan_removal
+from decentra.runs.removal import plan_removal
 
 SHARES = (
     Share(PeerId("aaaaaaaa"), "anna", (0, 1, 2)),

@@ -5,9 +5,9 @@ from typing import Any
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError, Refused, Unreachable
-from decentra.peer import state_dir
 from decentra.protocol.auth.invite import Invite
 from decentra.runs.exporting import export
+from decentra.runs.peer_state import delete_weights, has_large_weights
 from decentra.runtime.event_loop import locked_dir
 from decentra.runtime.logs import LogEvents
 
@@ -41,6 +41,6 @@ async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> di
             return await export.pull(
                 root, target, round_number="last" if manifest.is_sync else None
             )
-        if state_dir.has_large_weights(manifest):
-            state_dir.delete_weights(root)
+        if has_large_weights(manifest):
+            delete_weights(root)
     return summary

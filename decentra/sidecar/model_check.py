@@ -8,17 +8,14 @@ base model.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from decentra.deltas.fragments.layout import APPROXIMATE_MARK, LORA_SCALE, Layout
 from decentra.errors import ConfigError, ManifestMismatch
 from decentra.ids import BUFFER_MODULES
-from decentra.models.hf.model_settings import extract_model_settings
-from decentra.models.sharing.frozen_samples import frozen_samples
-from decentra.models.sharing.roles import Roles, has_plain_values
+from decentra.ipc.messages import ModelDescription, Shape
 from decentra.runtime.units import format_truncated_list
 
 MAX_NAMED_TENSORS = 5  # in an error message
@@ -35,50 +32,6 @@ OTHER_ADAPTER = (
     "this run's LoRA adapter differs from yours in its rank, alpha or layers: "
     "decentra.train.fetch_run(INVITE).adapted(model) adds the run's adapter to your model"
 )
-
-
-Shape = tuple[int, ...]
-
-
-@dataclass(frozen=True)
-class ModelDescription:
-    """The tensors of a trainer's model, grouped by the roles that the trainer proposes for them.
-
-    Attributes:
-        parameters: The shapes of the parameters that the trainer can share.
-        buffers: The shapes of the floating-point buffers, which the run may share.
-        frozen: The shapes of the frozen tensors. The shape is None if a tensor cannot be loaded,
-            for example because it is quantized.
-        personal: The names of the tensors that stay local to this peer.
-        samples: A few values of each frozen matrix, as hex-encoded bf16.
-        meaning: Model settings that affect how the weights are interpreted, such as label ids.
-    """
-
-    parameters: dict[str, Shape]
-    buffers: dict[str, Shape] = field(default_factory=dict)
-    frozen: dict[str, Shape | None] = field(default_factory=dict)
-    personal: tuple[str, ...] = ()
-    samples: dict[str, str] = field(default_factory=dict)
-    meaning: dict[str, str] = field(default_factory=dict)
-
-
-def describe_tensors(model: nn.Module, roles: Roles) -> ModelDescription:
-    """Returns the description of a model. With FSDP2, all ranks must call it."""
-    frozen = {}
-    for name, entry in roles.frozen.items():
-        frozen[name] = entry.shape if has_plain_values(entry.tensor) else None
-    samples = frozen_samples(model, {**roles.shared, **roles.personal})
-    # A tied matrix has several names, but only the first has a role and can be loaded from the run.
-    # Drop the samples for its other names.
-    sampled_names = {*frozen, LORA_SCALE}
-    return ModelDescription(
-        parameters={name: entry.shape for name, entry in roles.parameters.items()},
-        buffers={name: entry.shape for name, entry in roles.buffers.items()},
-        frozen=frozen,
-        personal=tuple(roles.personal),
-        samples={name: sample for name, sample in samples.items() if name in sampled_names},
-        meaning=extract_model_settings(model, [entry.tensor for entry in roles.personal.values()]),
-    )
 
 
 def check_model(model: ModelDescription, layout: Layout) -> None:
