@@ -203,6 +203,9 @@ class RejectedPayload(IntegrityError):
         self.peer = peer
 
 
+UPGRADE_HINT = "run 'pip install' with the organiser's decentra-*.whl, or with a newer one"
+
+
 class VersionMismatch(DecentraError):
     """The two sides use different versions of the protocol."""
 

@@ -57,14 +57,14 @@ class AccessControl:
         state: RunState,
         has_quota: Callable[[PeerId], bool],
     ) -> None:
-        self.is_open = state.manifest.admission.mode == "open"
+        self.is_open = state.rules.admission.is_open
         self._state = state
         self._trust = trust
         self._wall_clock = wall_clock
         self._listener = listener
         self._host = host
         self._has_quota = has_quota
-        self._quotas = CallQuotas(state.manifest.admission.max_peers)
+        self._quotas = CallQuotas(state.rules.admission.max_peers)
         self._check_ownership = lru_cache(NUM_CACHED_ADMISSIONS)(partial(trust.verify, Ownership))
 
     def begin_call(self, context: Any) -> Call:

@@ -8,11 +8,11 @@ Terms:
 """
 
 import base64
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from decentra.averaging.rollbacks import RollbackCommand, Rollbacks
-from decentra.config.formats import FIRST_FORMAT_WITH_GUESTS, describe_missing_feature
 from decentra.config.stages import MAX_ENCODED_BYTES, MIN_COOLDOWN_ROUNDS, decode_stage
 from decentra.errors import ConfigError, Refused, without_invites
 from decentra.ids import PeerId, is_peer_id
@@ -21,7 +21,7 @@ from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.auth.signed_log import is_signed_stage
 from decentra.protocol.coordination.coordinator import AdminCommand, ParticipantCommand
-from decentra.protocol.messages import RestorePoints, Role
+from decentra.protocol.messages import RestorePoints, ResumePoint, Role
 from decentra.protocol.names import Subject, SubjectKind, canonical, is_invite_id
 from decentra.protocol.run_state import RunState
 from decentra.runtime.units import format_truncated_list
@@ -31,8 +31,8 @@ MAX_LISTED_NAMES = 16
 
 
 @dataclass(frozen=True)
-class CommandHandler:
-    """Converts admin commands into log entries.
+class CommandHandler(ABC):
+    """Converts admin commands into log entries. Each mode has its own subclass.
 
     Attributes:
         state: The state of the run. This class does not modify it directly.
@@ -73,7 +73,9 @@ class CommandHandler:
                 points = tuple(self.rollbacks.restore_points())
                 return serialization.to_bytes(RestorePoints(points)).decode()
             case "rollback":
-                return await self._roll_back(argument)
+                return await self._roll_back(
+                    serialization.from_bytes(RollbackCommand, argument.encode())
+                )
             case "revoke":
                 subject = Subject.parse(argument)
                 if subject.kind is SubjectKind.INVITE:
@@ -83,6 +85,30 @@ class CommandHandler:
                     return await self._revoke_invite(invited.invite)
                 return await self._revoke_peer(self._find_peer(subject))
         raise Refused(f"this version does not support the command {kind!r}")
+
+    # ------------------------------------------------------------ What depends on the mode
+
+    @abstractmethod
+    async def _roll_back(self, command: RollbackCommand) -> str:
+        """Restores the weights of an earlier round."""
+
+    @abstractmethod
+    def _describe_resumed(self, point: ResumePoint) -> str:
+        """Returns the response after the run was resumed at `point`."""
+
+    @abstractmethod
+    def _trainer_names(self) -> list[str]:
+        """Returns the names of the trainers that a command may refer to."""
+
+    @abstractmethod
+    def _find_excused(self, argument: str) -> tuple[str, ...]:
+        """Returns the trainers in the "/"-separated argument of "excuse"."""
+
+    def _describe_excused(self, names: str) -> str:
+        """Returns the response when the rounds no longer wait for these peers."""
+        return f"rounds continue without {names} until they reconnect"
+
+    # ------------------------------------------------------------ Commands
 
     async def _stop(self, argument: str) -> str:
         if self.state.is_over:
@@ -104,7 +130,7 @@ class CommandHandler:
         if not state.is_stopping:
             return "the run has not ended, so there is nothing to resume"
         self._check_not_ending()
-        if state.manifest.has_stages and state.progress == 1:
+        if state.rules.stages.can_change and state.progress == 1:
             raise Refused(
                 "the run's budget is exhausted. To extend it, and keep this model for 'decentra "
                 f"pull --round {state.num_rounds}': decentra stage RUN_DIR --extend --rounds "
@@ -112,9 +138,7 @@ class CommandHandler:
             )
         point = state.counts
         await self.submit(log.Resumed(point))
-        if state.manifest.is_sync:
-            return self._describe_next_rounds()
-        return f"the run continues after round {point.num_rounds}; peers join with the same invite"
+        return self._describe_resumed(point)
 
     async def _start_stage(self, argument: str) -> str:
         """Starts a new stage. `argument` is the output of `encode_stage_command`."""
@@ -123,7 +147,7 @@ class CommandHandler:
         if not is_signed_stage(self.trust, staged):
             raise Refused("expected a stage signed with the run key")
         try:
-            decode_stage(staged.plan).check_fits(state.manifest)
+            state.rules.stages.check(decode_stage(staged.plan))
         except ConfigError as error:
             raise Refused(str(error)) from None
         self._check_not_ending()
@@ -144,13 +168,12 @@ class CommandHandler:
         return f"{answer}. 'decentra pull --round {number}' gets the weights from before it"
 
     async def _change_admission(self, *, is_closed: bool) -> str:
-        manifest = self.state.manifest
-        if manifest.format < FIRST_FORMAT_WITH_GUESTS:
-            problem = describe_missing_feature("admission switch", manifest.format)
+        rules = self.state.rules.admission
+        if rules.closing_refusal:
             hint = "To close one invite for good: decentra invite RUN_DIR --close INVITE"
-            if manifest.admission.mode == "open":
+            if rules.is_open:
                 hint = "An open run of this format admits everyone"
-            raise Refused(f"{problem}. {hint}")
+            raise Refused(f"{rules.closing_refusal}. {hint}")
         await self.submit(log.AdmissionChanged(is_closed))
         if not is_closed:
             return "admission is open: new peers can join with any valid invite"
@@ -162,10 +185,10 @@ class CommandHandler:
 
     async def _promote(self, subject: Subject) -> str:
         state = self.state
-        if state.manifest.format < FIRST_FORMAT_WITH_GUESTS:
+        if refusal := state.rules.admission.promotion_refusal:
             raise Refused(
-                f"{describe_missing_feature('promotions', state.manifest.format)}. Instead, let "
-                "the peer join again with a personal invite: decentra invite RUN_DIR NAME"
+                f"{refusal}. Instead, let the peer join again with a personal invite: "
+                "decentra invite RUN_DIR NAME"
             )
         member = state.members.get(self._find_peer(subject))
         if member is None or member.role is not Role.TRAINER:
@@ -208,9 +231,7 @@ class CommandHandler:
     async def _excuse(self, argument: str) -> str:
         """Excuses the peers in a "/"-separated list of names, or all absent peers by default."""
         self._check_not_ended()
-        if argument and not self.state.manifest.is_sync:
-            raise Refused("this command is only for sync runs, and this run is async")
-        excused = tuple(self._find_trainer(name) for name in argument.split("/") if name)
+        excused = self._find_excused(argument)
         was_waiting = not self.state.may_merge
         await self.submit(ParticipantCommand(excused=excused, excuses_absent=not excused))
         participant_names = [
@@ -226,12 +247,7 @@ class CommandHandler:
             return (
                 f"the run ends without the last evaluations of {', '.join(participant_names):.500}"
             )
-        if self.state.manifest.is_sync and not participation.expected(self.state):
-            return (
-                f"all peers are excused ({', '.join(participant_names):.500}), so no round can "
-                "complete until one of them runs 'decentra join' again, or a new peer joins"
-            )
-        return f"rounds continue without {', '.join(participant_names)} until they reconnect"
+        return self._describe_excused(", ".join(participant_names))
 
     async def _allow(self, name: str) -> str:
         trainer = self._find_trainer(name)
@@ -239,52 +255,14 @@ class CommandHandler:
         return f"the deltas of {trainer} are exempt from relative clipping from now on"
 
     def _find_trainer(self, name: str) -> str:
-        """Returns a trainer's canonical name, or raises `Refused` if there is no such trainer.
-
-        In a synchronous run, this includes invited trainers that have not joined yet.
-        """
-        state = self.state
-        trainers = [member.name for member in state.members.values() if member.role is Role.TRAINER]
-        if state.manifest.is_sync:
-            trainers = list(state.participants)
+        """Returns a trainer's canonical name, or raises `Refused` if there is no such trainer."""
+        trainers = self._trainer_names()
         for trainer in trainers:
             if canonical(trainer) == canonical(name):
                 return trainer
         trainer_list = ", ".join(sorted(trainers)) or "none yet"
         raise Refused(
             f"expected one of the run's trainers ({trainer_list:.500}), got {name[:80]!r}"
-        )
-
-    async def _roll_back(self, argument: str) -> str:
-        command = serialization.from_bytes(RollbackCommand, argument.encode())
-        if self.state.manifest.is_sync:
-            return await self._roll_back_sync(command)
-        return await self._roll_back_async(command)
-
-    async def _roll_back_sync(self, command: RollbackCommand) -> str:
-        """Rolls back a run that trains the rounds again, and resumes it if it has ended."""
-        self._check_not_ending()
-        rollback = await self.rollbacks.prepare(command)
-        # Resume only after the rollback is prepared, so that a rejected command leaves a finished
-        # run unchanged.
-        await self._resume()
-        answer = await self._submit_rollback(rollback, command.round)
-        return f"{answer}; {self._describe_next_rounds()}"
-
-    async def _roll_back_async(self, command: RollbackCommand) -> str:
-        """Rolls back the weights of a run whose round numbers and budget keep advancing."""
-        state = self.state
-        self._check_not_ended()
-        rollback = await self.rollbacks.prepare(command)
-        answer = await self._submit_rollback(rollback, command.round)
-        if state.manifest.has_stages:
-            return (
-                f"{answer}; the plan and the budget are not rolled back. Stage "
-                f"{state.stage.spec.number} still applies: {state.stage.describe()}"
-            )
-        return (
-            f"{answer}; the budget is not rolled back. Once it is used up, 'decentra resume' adds "
-            "the same budget again"
         )
 
     async def _submit_rollback(self, rollback: log.Rollback, to_round: int) -> str:
@@ -296,26 +274,6 @@ class CommandHandler:
         if state.lr_factor != 1:
             answer += f", and peers train with {state.lr_factor:g} times its learning rate"
         return answer
-
-    def _describe_next_rounds(self) -> str:
-        state = self.state
-        text = (
-            f"the run continues after round {state.num_rounds}, up to round {state.last_round}. "
-            "It waits for its peers, and any that have left can rejoin with the same invite"
-        )
-        excused = [
-            participant for participant in state.participants.values() if participant.is_excused
-        ]
-        names = [
-            participant.name
-            for participant in excused
-            if not participation.is_ineligible(state, participant)
-        ]
-        if names:
-            text += (
-                f". These peers are still excused and should join first: {', '.join(names):.500}"
-            )
-        return text
 
     async def _revoke_peer(self, peer: PeerId) -> str:
         if peer == self.state.host:
@@ -368,9 +326,85 @@ class CommandHandler:
 
     def _check_not_ended(self) -> None:
         if self.state.is_over:
-            is_exhausted = self.state.manifest.has_stages and self.state.progress == 1
+            is_exhausted = self.state.rules.stages.can_change and self.state.progress == 1
             command = "stage --extend" if is_exhausted else "resume"
             raise Refused(f"the run has already ended; use 'decentra {command}' to continue it")
+
+
+class SyncCommandHandler(CommandHandler):
+    """The commands of a run whose rounds wait for its participants."""
+
+    async def _roll_back(self, command: RollbackCommand) -> str:
+        """Rolls back to a round from which all peers train again, and resumes an ended run."""
+        self._check_not_ending()
+        rollback = replace(await self.rollbacks.prepare(command), round=command.round)
+        # Resume only after the rollback is prepared, so that a rejected command leaves a finished
+        # run unchanged.
+        await self._resume()
+        answer = await self._submit_rollback(rollback, command.round)
+        return f"{answer}; {self._describe_next_rounds()}"
+
+    def _describe_resumed(self, point: ResumePoint) -> str:
+        return self._describe_next_rounds()
+
+    def _trainer_names(self) -> list[str]:
+        return list(self.state.participants)  # including invitees that have not joined yet
+
+    def _find_excused(self, argument: str) -> tuple[str, ...]:
+        return tuple(self._find_trainer(name) for name in argument.split("/") if name)
+
+    def _describe_excused(self, names: str) -> str:
+        if participation.expected(self.state):
+            return super()._describe_excused(names)
+        return (
+            f"all peers are excused ({names:.500}), so no round can complete until one of them "
+            "runs 'decentra join' again, or a new peer joins"
+        )
+
+    def _describe_next_rounds(self) -> str:
+        state = self.state
+        text = (
+            f"the run continues after round {state.num_rounds}, up to round {state.last_round}. "
+            "It waits for its peers, and any that have left can rejoin with the same invite"
+        )
+        eligible = participation.eligible(state)
+        if names := [participant.name for participant in eligible if participant.is_excused]:
+            text += (
+                f". These peers are still excused and should join first: {', '.join(names):.500}"
+            )
+        return text
+
+
+class AsyncCommandHandler(CommandHandler):
+    """The commands of a run whose rounds take the deltas that have arrived."""
+
+    async def _roll_back(self, command: RollbackCommand) -> str:
+        """Rolls back the weights. The round numbers and the budget keep advancing."""
+        state = self.state
+        self._check_not_ended()
+        rollback = replace(await self.rollbacks.prepare(command), restored_round=command.round)
+        answer = await self._submit_rollback(rollback, command.round)
+        if state.rules.stages.can_change:
+            return (
+                f"{answer}; the plan and the budget are not rolled back. Stage "
+                f"{state.stage.spec.number} still applies: {state.stage.describe()}"
+            )
+        return (
+            f"{answer}; the budget is not rolled back. Once it is used up, 'decentra resume' adds "
+            "the same budget again"
+        )
+
+    def _describe_resumed(self, point: ResumePoint) -> str:
+        return f"the run continues after round {point.num_rounds}; peers join with the same invite"
+
+    def _trainer_names(self) -> list[str]:
+        members = self.state.members.values()
+        return [member.name for member in members if member.role is Role.TRAINER]
+
+    def _find_excused(self, argument: str) -> tuple[str, ...]:
+        if argument:
+            raise Refused("this command is only for sync runs, and this run is async")
+        return ()
 
 
 def encode_stage_command(staged: log.Staged) -> str:
@@ -397,9 +431,9 @@ def _return_hint(state: RunState, revoked: log.Member) -> str:
     """Returns how to keep a revoked peer from joining under a new key, or "" if it cannot."""
     if state.is_admission_closed and not revoked.rights.is_trusted:
         return ""
-    if state.manifest.admission.mode == "open":
+    if state.rules.admission.is_open:
         hint = ". The run is open, so it can join again under another name"
-        if state.manifest.format < FIRST_FORMAT_WITH_GUESTS:
+        if state.rules.admission.closing_refusal:
             return hint
         return f"{hint}. To keep new peers out: decentra admission RUN_DIR --close"
     invalid = state.revoked | state.closed_invites
@@ -413,12 +447,12 @@ def _return_hint(state: RunState, revoked: log.Member) -> str:
 
 
 def _cooldown_hint(state: RunState) -> str:
-    """Returns advice if a pretraining run stops above half of its peak learning rate, or ""."""
-    manifest = state.manifest
+    """Returns advice if a run needs a cooldown and stops above half its peak rate, or ""."""
+    fraction = state.rules.stages.cooldown_fraction
     is_high = 2 * state.learning_rate > state.stage.spec.peak_lr
-    if not (manifest.has_stages and manifest.is_pretraining and is_high and state.num_rounds):
+    if fraction is None or not (is_high and state.num_rounds):
         return ""
-    num_rounds = max(MIN_COOLDOWN_ROUNDS, round(manifest.inner.decay_fraction * state.num_rounds))
+    num_rounds = max(MIN_COOLDOWN_ROUNDS, round(fraction * state.num_rounds))
     return (
         ". Its learning rate has not decayed, so a cooldown would improve the model. Once it has "
         f"ended: decentra stage RUN_DIR --cooldown --rounds {num_rounds}"

@@ -23,6 +23,7 @@ from decentra.averaging.frames import parse_service_frame
 from decentra.averaging.keepalive import KeepAlive
 from decentra.averaging.proxy_pipes import proxied_addresses
 from decentra.averaging.tls import TLS_NAME, compute_fingerprint, fetch_certificate
+from decentra.config.formats import check_protocol
 from decentra.errors import (
     ConfigError,
     DecentraError,
@@ -41,7 +42,6 @@ from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.bounds import MAX_TIME_S
 from decentra.protocol.log_encoding import MAX_ENTRY_BYTES
 from decentra.protocol.messages import Term
-from decentra.protocol.version import check_protocol
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.hostnames import split_address
 from decentra.runtime.transport.protobuf import dump, parse

@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
@@ -19,7 +20,8 @@ from decentra.averaging.channel import FRAME_S, PinnedChannel, Pipes, open_chann
 from decentra.averaging.error_mapping import client_errors, get_call_error
 from decentra.averaging.frames import pack_frames, parse_service_frame
 from decentra.averaging.proxy_pipes import ProxyPipes
-from decentra.config import Manifest
+from decentra.config.manifest import Manifest
+from decentra.config.resolve import resolve
 from decentra.errors import (
     DecentraError,
     Expired,
@@ -41,7 +43,7 @@ from decentra.protocol.auth.credentials import (
 )
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.auth.signed_log import SignedLog
-from decentra.protocol.coordination.views import RunStatus, merge_views
+from decentra.protocol.coordination.views import merge_views
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log_encoding import SignedEntries
 from decentra.protocol.messages import (
@@ -54,6 +56,7 @@ from decentra.protocol.messages import (
     Term,
 )
 from decentra.protocol.requests import ChunkCallback, GetBlob, PutDeltas, PutLog, PutUpdates
+from decentra.protocol.run_state import RunState
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.protobuf import dump, parse
 
@@ -160,6 +163,28 @@ class GrpcSession:
         with client_errors(self._address, self._call):
             data = await self._call.read()
         return None if data is grpc.aio.EOF else bytes(data)
+
+
+@dataclass(frozen=True)
+class RunStatus:
+    """The status of a run, as obtained by a client such as `decentra status`.
+
+    Attributes:
+        manifest: The run's verified manifest.
+        state: The state derived from the verified run log.
+        swarm: The run's peers, as last known to the queried host or peer.
+        diagnostics: Additional status information, which only a running host provides.
+        view_of: If the host is unreachable, the name of the peer that was queried instead.
+        entries: The signed entries that `state` results from, starting with a snapshot. Empty if
+            the state is not from a host or a peer that is online.
+    """
+
+    manifest: Manifest
+    state: RunState
+    swarm: SwarmView
+    diagnostics: Diagnostics = field(default_factory=Diagnostics)
+    view_of: str | None = None
+    entries: Sequence[bytes] = ()
 
 
 class AveragingClient:
@@ -343,14 +368,18 @@ class AveragingClient:
         """
         request = pb.StatusRequest(without_figures=not with_counters)
         messages = await self._read("ReadStatus", request)
-        signed_log = SignedLog(manifest, self._trust)
+        signed_log = SignedLog(resolve(manifest), self._trust)
         signed_log.extend(_extract_entries(messages))
         views = [message for message in messages if isinstance(message, SwarmView)]
         if not views or not signed_log.tail or not isinstance(messages[-1], Diagnostics):
             detail = "the status reply is missing the log, the peer list or the diagnostics"
             raise RejectedPayload("malformed", detail, peer="the averaging service")
         return RunStatus(
-            signed_log.state, merge_views(views), messages[-1], entries=tuple(signed_log.tail)
+            manifest,
+            signed_log.state,
+            merge_views(views),
+            messages[-1],
+            entries=tuple(signed_log.tail),
         )
 
     async def evaluations(self) -> list[PeerEvaluation]:

@@ -90,7 +90,7 @@ class Rollbacks:
         return is_rolled_back and number in self.state.milestones
 
     async def prepare(self, command: RollbackCommand) -> log.Rollback:
-        """Writes the target weights to disk, and returns the log entry for the rollback.
+        """Writes the target weights to disk, and returns a rollback that names no round yet.
 
         Raises:
             Refused: The host cannot reconstruct the requested weights.
@@ -122,9 +122,7 @@ class Rollbacks:
         return log.Rollback(
             weights=tuple(sorted(index.weights.items())),
             reason=reason,
-            round=point.round if self.state.manifest.is_sync else None,
             lr_factor=command.lr_factor,
-            restored_round=None if self.state.manifest.is_sync else point.round,
         )
 
     def _stored_rounds(self) -> dict[RestorePoint, RoundIndex]:

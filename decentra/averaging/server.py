@@ -60,7 +60,6 @@ from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log_encoding import SignedEntries, parse_link, without_signature
 from decentra.protocol.messages import Hello, Rejected
 from decentra.protocol.requests import GetBlob, PutLog
-from decentra.protocol.version import protocol_number
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
 from decentra.runtime.transport.listener import Listener, bind
@@ -277,7 +276,7 @@ class AveragingServer:
 
     async def _describe(self, _request: bytes, call: Call) -> Message:
         reply = pb.DescribeReply(
-            protocol_version=protocol_number(self.service.manifest.format),
+            protocol_version=self.service.rules.protocol_number,
             run=self._trust.run_id,
             certificate=rpc.with_signer(self.identity.signed_certificate, b""),
             server_time_s=self.service.wall_clock(),

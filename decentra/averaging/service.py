@@ -21,12 +21,16 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from decentra.averaging.admin_commands import CommandHandler
+from decentra.averaging.admin_commands import (
+    AsyncCommandHandler,
+    CommandHandler,
+    SyncCommandHandler,
+)
 from decentra.averaging.entry_events import EntryReporter
 from decentra.averaging.mailbox import Mailbox, StateMessage
 from decentra.averaging.rollbacks import HostPeer, Rollbacks
 from decentra.averaging.term_barrier import TermBarrier
-from decentra.config import Manifest
+from decentra.config.rules import Rules
 from decentra.errors import (
     HostBusy,
     LogBehind,
@@ -148,7 +152,7 @@ class Service:
     Call `recover` first, then run `run` as a long-lived task.
 
     Attributes:
-        manifest: The run's immutable configuration.
+        rules: The rules of the run.
         trust: Verifies the run's signed statements. The service keeps its revocation list up to
             date.
         certificate: The certificate for `key`, signed with the organiser's run key.
@@ -168,7 +172,7 @@ class Service:
         on_revoked: Called when revocations are added to `trust`.
     """
 
-    manifest: Manifest
+    rules: Rules
     trust: TrustChain
     certificate: bytes
     key: Keypair
@@ -189,6 +193,7 @@ class Service:
     _join_limiter: RateLimiter = field(init=False)
     _addresses: dict[PeerId, str] = field(init=False, default_factory=dict)  # uninvited peers only
     _barrier: TermBarrier = field(init=False)
+    _handler_class: type[CommandHandler] = field(init=False)
     _term_started: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _reporter: EntryReporter = field(init=False)
     _mailboxes: dict[PeerId, Mailbox] = field(init=False, default_factory=dict)
@@ -208,17 +213,20 @@ class Service:
             IntegrityError: The log belongs to another run, or was modified.
             Superseded: Another host has taken the run over.
         """
-        self.signed_log = SignedLog(self.manifest, self.trust)
-        self.coordinator = Coordinator(self.manifest, now)
+        self.signed_log = SignedLog(self.rules, self.trust)
+        self.coordinator = Coordinator(self.rules, now)
+        self._handler_class = SyncCommandHandler if self.rules.is_sync else AsyncCommandHandler
         self._barrier = TermBarrier(self.host)
         self._log_limiter = RateLimiter(LOG_BYTES_PER_S, FREE_LOG_BYTES)
-        all_join_bytes = FREE_LOG_BYTES * self.manifest.admission.max_peers
+        all_join_bytes = FREE_LOG_BYTES * self.rules.admission.max_peers
         self._join_limiter = RateLimiter(LOG_BYTES_PER_S, total_free_debt=all_join_bytes)
-        all_shard_log_bytes = FREE_SHARD_LOG_BYTES * (self.manifest.admission.max_peers + 1)
+        all_shard_log_bytes = FREE_SHARD_LOG_BYTES * (self.rules.admission.max_peers + 1)
         self._shard_limiter = RateLimiter(
             SHARD_LOG_BYTES_PER_S, FREE_SHARD_LOG_BYTES, all_shard_log_bytes
         )
-        self.retained_rounds = RetainedRounds(self.blobs, read_history(self.manifest, self.store))
+        self.retained_rounds = RetainedRounds(
+            self.blobs, read_history(self.rules.weights, self.store)
+        )
         first, tail = self.store.newest()
         if not tail:
             self.events.emit("service-started", run=self.trust.run_id)
@@ -325,7 +333,7 @@ class Service:
         """
         job.is_stored = asyncio.get_running_loop().create_future()
         now = _now()
-        rehearsal = deepcopy(self.coordinator, {id(self.manifest): self.manifest})
+        rehearsal = deepcopy(self.coordinator, {id(self.rules): self.rules})
         signed_entries = self._sign(rehearsal.command(command, now))
         try:
             if signed_entries:
@@ -516,7 +524,7 @@ class Service:
             other: self._addresses[other] for other in others & self._addresses.keys()
         }
         num_taken = list(self._addresses.values()).count(address)
-        if 2 * num_taken >= self.manifest.admission.max_peers:
+        if 2 * num_taken >= self.rules.admission.max_peers:
             raise HostBusy(
                 f"{num_taken} peers at your address already use half of the run's slots; wait "
                 "until one leaves, or ask the organiser for an invite"
@@ -621,7 +629,7 @@ class Service:
             IntegrityError: The entries are forged.
             Unreachable: The disk is full.
         """
-        peer_log = SignedLog(self.manifest, self.trust)
+        peer_log = SignedLog(self.rules, self.trust)
         for first in range(0, len(signed_entries), VERIFY_BATCH_SIZE):
             peer_log.extend(signed_entries[first : first + VERIFY_BATCH_SIZE])
             await asyncio.sleep(0)
@@ -683,11 +691,10 @@ class Service:
     def _missed_entries(self, hello: Hello) -> Sequence[bytes]:
         """Returns the log entries that a connecting peer needs.
 
-        A new peer normally starts from the latest snapshot. If the run trains a new adapter, the
-        peer also gets earlier entries, because it can compute the initial weights and replay
-        updates.
+        A new peer normally starts from the latest snapshot. If it can compute the initial weights,
+        it also gets the earlier entries, so that it can replay their updates.
         """
-        if hello.position.number or self.manifest.model.has_new_adapter:
+        if hello.position.number or self.rules.weights.are_initial_computed:
             return self.signed_log.entries_after(hello.position)
         return self.signed_log.tail
 
@@ -747,7 +754,7 @@ class Service:
 
         state = self.coordinator.state
         rollbacks = Rollbacks(state, self.retained_rounds, self.host_peer)
-        handler = CommandHandler(state, submit, rollbacks, self.trust)
+        handler = self._handler_class(state, submit, rollbacks, self.trust)
         return await handler.execute(kind, argument)
 
     async def submit_command(self, command: AdminCommand) -> None:

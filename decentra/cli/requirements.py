@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 from decentra.config import Manifest, RunKind, bytes_per_s
 from decentra.config.manifest import MODE_DESCRIPTIONS
+from decentra.config.resolve import resolve
 from decentra.devices.feasibility import least_memory, training_s
 from decentra.devices.forecast import (
     describe_writes,
@@ -22,7 +23,6 @@ from decentra.devices.forecast import (
 from decentra.devices.plan import possible_bits
 from decentra.devices.run_forecast import forecast_run, host_traffic
 from decentra.errors import ConfigError
-from decentra.protocol.coordination.client_sampling import sample_size
 from decentra.protocol.coordination.progress_tracker import DEFAULT_PEERS
 from decentra.protocol.placement import num_needed_members
 from decentra.protocol.stages import describe_limits
@@ -117,7 +117,7 @@ def describe_plan(manifest: Manifest) -> str:
 
 def describe_members(manifest: Manifest) -> str:
     """Returns how many members a run needs for guests, or "" if it does not judge guests."""
-    count = num_needed_members(manifest)
+    count = num_needed_members(resolve(manifest))
     if count is None or manifest.accepts_own_data:
         return ""
     return f"a public invite needs {count} members, which are peers with a personal invite, online"
@@ -288,7 +288,8 @@ def _describe_rounds(manifest: Manifest) -> str:
         if forecast_run(manifest) is None:  # Otherwise, the plan has the number of steps.
             text += f", and after at least {pluralise(rounds.inner_steps, 'step')}"
     if rounds_per_cycle(manifest) > 1:
-        text += f"; {sample_size(manifest)} of the {expected_peers(manifest)} peers send in each"
+        sample_size = resolve(manifest).pacing.sample_size
+        text += f"; {sample_size} of the {expected_peers(manifest)} peers send in each"
     return text
 
 

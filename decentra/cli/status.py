@@ -99,7 +99,7 @@ def _wait(
     source = _parse_source(invite_source)
     ended = run_once(lambda: wait_for_end(source, interval_s, patience_s))
     snapshot = build_status(ended.status, run_dir=organiser_folder(invite_source))
-    failure = describe_failure(ended.status.state, ended.evaluations)
+    failure = describe_failure(ended.status.manifest, ended.status.state, ended.evaluations)
     if not as_json:
         _print_status(snapshot, with_modules=with_modules)
     exit_code = 0 if failure is None else print_error(failure)

@@ -3,6 +3,9 @@
 `Manifest` holds the settings that all peers of a run share, and its digest is the run id.
 `PeerConfig` holds the local settings of one machine. The two configurations are kept separate,
 and this package does not read environment variables.
+
+`resolve.resolve` turns a manifest of any format in `formats` into `rules.Rules`. The core imports
+only those, and never this module.
 """
 
 from decentra.config.columns import ColumnMap

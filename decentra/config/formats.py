@@ -1,26 +1,92 @@
-"""The run formats that this installation supports, and what their omitted settings mean.
+"""The supported run formats: what each one has, and what its omitted settings mean.
 
 A run keeps the format that it was created with, and `Manifest.format` records it. The format covers
 everything that the run's machines store or exchange, so its host and its peers can upgrade in any
 order. `.github/CONTRIBUTING.md` lists the changes that require a new format.
+
+`FORMATS` is the only place that ties behaviour to a format number. To open a format, add a
+`Feature` for each change, and a row that lists them. `resolve` turns the features that concern the
+core into rules, and other code asks `Manifest.has`.
 
 This module performs no I/O.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import Enum
 
-from decentra.errors import ConfigError, VersionMismatch
+from decentra.errors import UPGRADE_HINT, ConfigError, VersionMismatch
 
-CURRENT_FORMAT = 15  # The format of new runs.
-SUPPORTED_FORMATS = (11, 13, 14, 15)
 
-# The first format with each of these changes to the clipping of deltas.
-FIRST_FORMAT_WITH_PERSONAL_CLIPPING = 14  # personal invites and slow trainers are treated apart
-FIRST_FORMAT_WITH_OUTLIER_BOUND = 15
-FIRST_FORMAT_WITH_GUESTS = 15
+class Feature(Enum):
+    """Something that runs have from some format on. The value names it in error messages."""
 
-FIRST_FORMAT_WITH_BINDING_DATASET = 15  # Earlier, any peer could replace it with its own data.
+    STAGES = "stages"
+    # The losses that format 11 stored have no branch, so its rollbacks must not start one.
+    BRANCHES = "branches after a rollback"
+    POSITIONS = "recorded positions in a custom loop's data"
+    # An earlier log has no counts from before its host was upgraded.
+    CREDIT = "token counts for each peer"
+
+    MOMENTUM_HANDOVER = "handover of the outer momentum"
+    PERSONAL_CLIPPING = "separate clipping of personal invites and slow trainers"
+    UNDISCOUNTED_OWN_DATA = "full weight for late deltas on a peer's own data"
+    INVITE_EXPIRY = "expiry of an invitee's place"
+    EARLIER_SETS = "earlier validation sets"
+    FINAL_LOSSES = "losses that identify their weights and rows"
+    # Earlier, a peer without a name used its login or host name.
+    PSEUDONYMS = "pseudonyms"
+    # Earlier, a `max_length` of None also kept plain text from being split into windows.
+    DYNAMIC_LENGTH = "sequence length that follows the data"
+
+    OUTLIER_BOUND = "outlier bound"
+    ADMISSION_SWITCH = "admission switch"
+    PROMOTIONS = "promotions"
+    # Earlier, any peer could replace the public dataset with its own data.
+    BINDING_DATASET = "binding dataset"
+    # Earlier, a manifest recorded Apache-2.0 if nobody had chosen a licence.
+    CHOSEN_LICENCE = "chosen licence"
+    # Earlier, a peer of an asynchronous run could report its first loss as the initial one.
+    TRUE_INITIAL_LOSSES = "true initial losses"
+    ROW_OPTIONS = "options in --columns"
+    EARLIER_ROWS = "check for the rows of earlier versions"
+
+
+# Each supported format, with the features that it adds to those of the formats before it.
+FORMATS: Mapping[int, tuple[Feature, ...]] = {
+    11: (),
+    13: (Feature.STAGES, Feature.BRANCHES, Feature.POSITIONS, Feature.CREDIT),
+    14: (
+        Feature.MOMENTUM_HANDOVER,
+        Feature.PERSONAL_CLIPPING,
+        Feature.UNDISCOUNTED_OWN_DATA,
+        Feature.INVITE_EXPIRY,
+        Feature.EARLIER_SETS,
+        Feature.FINAL_LOSSES,
+        Feature.PSEUDONYMS,
+        Feature.DYNAMIC_LENGTH,
+    ),
+    15: (
+        Feature.OUTLIER_BOUND,
+        Feature.ADMISSION_SWITCH,
+        Feature.PROMOTIONS,
+        Feature.BINDING_DATASET,
+        Feature.CHOSEN_LICENCE,
+        Feature.TRUE_INITIAL_LOSSES,
+        Feature.ROW_OPTIONS,
+        Feature.EARLIER_ROWS,
+    ),
+}
+SUPPORTED_FORMATS = tuple(FORMATS)
+CURRENT_FORMAT = max(FORMATS)  # The format of new runs.
+_FIRST_FORMATS = {feature: number for number, added in FORMATS.items() for feature in added}
+
+# Format 13 was released with protocol 56, which its peers require. Later formats count on from it.
+_PROTOCOL_OFFSET = 43
+_OLDEST_PROTOCOL = 56
+# A run of format 11 cannot be shared with an earlier release: 98c18f43 has other messages, and
+# 0c571db1 cannot read its manifest. A higher number tells both to upgrade.
+_IRREGULAR_PROTOCOLS = {11: 57}
 
 # The last commit that reads each format that was never released.
 _LAST_COMMITS = {
@@ -36,7 +102,6 @@ _LAST_COMMITS = {
     10: "1df7dc05",
     12: "8fc7a476",
 }
-UPGRADE_HINT = "run 'pip install' with the organiser's decentra-*.whl, or with a newer one"
 
 
 @dataclass(frozen=True)
@@ -95,6 +160,11 @@ IMPLIED = ImpliedSettings(
 )
 
 
+def has_feature(run_format: int, feature: Feature) -> bool:
+    """Returns whether runs of a format have a feature."""
+    return run_format >= _FIRST_FORMATS[feature]
+
+
 def describe_supported_formats() -> str:
     """Returns a phrase that lists the formats that this installation reads."""
     *older_formats, last = map(str, SUPPORTED_FORMATS)
@@ -133,3 +203,22 @@ def describe_missing_feature(feature: str, run_format: int) -> str:
         f"this run keeps format {run_format}, with which it was created, and that format has no "
         f"{feature}"
     )
+
+
+def protocol_number(run_format: int) -> int:
+    """Returns the number by which a host announces its run's format to any caller.
+
+    The host's own release is irrelevant, because every release that supports a format speaks the
+    same protocol for it.
+    """
+    return _IRREGULAR_PROTOCOLS.get(run_format, _PROTOCOL_OFFSET + run_format)
+
+
+def check_protocol(protocol: int, remote_name: str) -> None:
+    """Raises VersionMismatch unless this installation supports the run that a host announces."""
+    if protocol < _OLDEST_PROTOCOL:
+        raise VersionMismatch(
+            f"{remote_name} has an older decentra (protocol {protocol}): the organiser has to run "
+            "'pip install' with a newer decentra-*.whl and start the host again"
+        )
+    check_supported_format(protocol - _PROTOCOL_OFFSET, remote_name)

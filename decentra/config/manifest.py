@@ -4,6 +4,8 @@ The run id is the digest of the manifest bytes exactly as `decentra init` wrote 
 setting does not change existing run ids. Earlier manifests omit a new setting, so the default of
 its field must preserve their behaviour. See `formats`.
 
+The core never reads a manifest. It follows the rules that `resolve` derives from one.
+
 Terms:
 - Recipe: the built-in training script, which `decentra join` runs.
 - Codec: a compression method for deltas and updates, either dense (quantized) or sparse (top-k).
@@ -19,7 +21,13 @@ from pydantic import Field, PrivateAttr, model_validator
 
 from decentra.config.dataset import DatasetSpec, is_pinned_hub_name
 from decentra.config.expert_groups import even_shares, fixed_groups, movable_groups
-from decentra.config.formats import CURRENT_FORMAT, FIRST_FORMAT_WITH_BINDING_DATASET, IMPLIED
+from decentra.config.formats import (
+    CURRENT_FORMAT,
+    IMPLIED,
+    Feature,
+    describe_missing_feature,
+    has_feature,
+)
 from decentra.config.sections import (
     MAX_SYNC_ROUNDS,
     AdmissionSpec,
@@ -40,10 +48,8 @@ from decentra.errors import ConfigError
 from decentra.ids import (
     Digest,
     FragmentId,
-    ModuleId,
     RunId,
     compute_digest,
-    get_experts,
 )
 
 ADAPTER = "adapter/adapter_config.json"  # A run includes this file if its peers train an adapter.
@@ -55,10 +61,6 @@ _Version = Annotated[str, Field(pattern=r"^[0-9][0-9A-Za-z.+]{0,63}$")]
 MAX_LICENCE_CHARS = 100
 # Earlier releases recorded this licence if nobody had chosen one.
 _EARLIER_DEFAULT_LICENCE = "Apache-2.0"
-FIRST_FORMAT_WITH_CHOSEN_LICENCE = 15
-# The built-in outer optimizers of async runs. The state of the stateful ones is stored in int8.
-STATELESS_OPTIMIZERS = ("mean", "whitened_mean")
-MOMENTUM_OPTIMIZERS = ("nesterov", "adaptive_nesterov")
 MODE_DESCRIPTIONS: dict[Mode, str] = {
     "sync": "sync: each round waits for every peer, so the peers should be online together",
     "async": "async: peers can join and leave at any time",
@@ -257,13 +259,21 @@ class Manifest(FrozenConfig):
         """Returns the digest of `to_bytes`."""
         return RunId(compute_digest(self.to_bytes()))
 
+    # ------------------------------------------------------------ Format
+
+    def has(self, feature: Feature) -> bool:
+        """Returns whether the run's format has a feature."""
+        return has_feature(self.format, feature)
+
+    def describe_missing(self, feature: Feature) -> str:
+        """Returns the reason for refusing a feature that the format lacks, or "" if it has it."""
+        return "" if self.has(feature) else describe_missing_feature(feature.value, self.format)
+
     @property
     def chosen_licence(self) -> str | None:
         """The run's licence, or None if it may only be the default of an earlier release."""
-        is_default = self.licence == _EARLIER_DEFAULT_LICENCE
-        return (
-            None if is_default and self.format < FIRST_FORMAT_WITH_CHOSEN_LICENCE else self.licence
-        )
+        is_chosen = self.has(Feature.CHOSEN_LICENCE) or self.licence != _EARLIER_DEFAULT_LICENCE
+        return self.licence if is_chosen else None
 
     # ------------------------------------------------------------ Files
 
@@ -296,7 +306,7 @@ class Manifest(FrozenConfig):
     @property
     def accepts_own_data(self) -> bool:
         """Whether peers may train on their own data. If not, all read the public dataset."""
-        is_binding = self.dataset is not None and self.format >= FIRST_FORMAT_WITH_BINDING_DATASET
+        is_binding = self.dataset is not None and self.has(Feature.BINDING_DATASET)
         return self.allow_own_data or not is_binding
 
     def check_own_data(self) -> None:
@@ -306,11 +316,6 @@ class Manifest(FrozenConfig):
                 f"run '{self.name}' trains only on its public dataset, so join without --data. To "
                 "read a local copy of that dataset, pass its folder as --dataset"
             )
-
-    @property
-    def has_stages(self) -> bool:
-        """Whether the organiser can change the budget, the learning rate and the dataset."""
-        return self.kind is RunKind.RECIPE and not self.is_sync and self.format >= 13
 
     @property
     def has_experts(self) -> bool:
@@ -355,39 +360,9 @@ class Manifest(FrozenConfig):
         return self.mode == "sync"
 
     @property
-    def is_reduced_by_peers(self) -> bool:
-        """Whether trusted peers may compute updates, and take over the outer optimizer's state.
-
-        Only the host does so in a sync run, and with an optimizer from an installed package.
-        """
-        is_stateless = self.outer.optimizer in STATELESS_OPTIMIZERS
-        return not self.is_sync and (is_stateless or self._transfers_momentum)
-
-    @property
-    def _transfers_momentum(self) -> bool:
-        return self.format >= 14 and self.outer.optimizer in MOMENTUM_OPTIMIZERS
-
-    @property
     def has_sparse_updates(self) -> bool:
+        """Whether the updates of the dense parameters use a top-k codec."""
         return (self.codec.updates or self.codec_name).startswith("topk")
-
-    @property
-    def has_residuals(self) -> bool:
-        """Whether reducers add each update's compression error to the next update.
-
-        With `codec.error_decay`, trainers instead send the values again that a sparse update has
-        dropped. Outer momentum would count those twice, so such a run does have residuals.
-        """
-        return not self.codec.error_decay or (self.has_sparse_updates and self._transfers_momentum)
-
-    @property
-    def discounts_stale_deltas(self) -> bool:
-        """Whether a delta's weight is divided by the number of rounds that it spans.
-
-        On a public dataset, faster trainers have already made much of a slow trainer's progress.
-        They cannot replace its own files, although formats before 14 assume so in pretraining.
-        """
-        return self.is_pretraining and (self.dataset is not None or self.format < 14)
 
     @property
     def codec_name(self) -> CodecName:
@@ -397,10 +372,6 @@ class Manifest(FrozenConfig):
         is_slow = bytes_per_s(self.rounds.up) < bytes_per_s(IMPLIED.fast_uplink)
         is_sparse = is_slow and not self.is_sync
         return cast(CodecName, IMPLIED.sparse_codec if is_sparse else IMPLIED.dense_codec)
-
-    def get_codec(self, module: ModuleId) -> CodecName:
-        """Returns the default codec for a module's deltas."""
-        return self.codec.experts if self.codec.experts and get_experts(module) else self.codec_name
 
     @property
     def has_pretraining_loss(self) -> bool:
@@ -427,12 +398,9 @@ class Manifest(FrozenConfig):
         return int(self.sft_arguments["max_length"] or IMPLIED.sft["max_length"])
 
     def has_dynamic_length(self, overrides: Mapping[str, Any]) -> bool:
-        """Returns whether a peer with these `trl.SFTConfig` arguments keeps its rows whole.
-
-        Before format 14, a `max_length` of None also kept plain text from being split into windows.
-        """
+        """Returns whether a peer with these `trl.SFTConfig` arguments keeps its rows whole."""
         run_length = self.sft_arguments["max_length"] if self.truncate_rows else None
-        return self.format >= 14 and overrides.get("max_length", run_length) is None
+        return self.has(Feature.DYNAMIC_LENGTH) and overrides.get("max_length", run_length) is None
 
     @property
     def repeats_rows(self) -> bool:
@@ -464,27 +432,15 @@ class Manifest(FrozenConfig):
     @property
     def experts_per_peer(self) -> int:
         """The default number of experts per peer (the largest, if expert shares differ in size)."""
-        if self.placement.has_fixed_shares:
-            return self.default_share_size(0)
-        num_requested = self.placement.experts_per_peer or self.model.num_experts
-        return min(num_requested, self.model.num_experts)
+        num_experts = self.model.num_experts
+        largest_share = even_shares(num_experts, self.placement)[0]
+        return min(self.placement.experts_per_peer or len(largest_share), num_experts)
 
     @property
     def counts_routed_tokens(self) -> bool:
         """Whether an expert's delta is weighted by its routed tokens instead of by all tokens."""
         is_movable = self.has_experts and not self.placement.has_fixed_shares
         return is_movable and self.kind is RunKind.RECIPE
-
-    def default_share_size(self, owner_index: int) -> int:
-        """Returns the number of experts assigned to a new peer that does not request a number.
-
-        Args:
-            owner_index: The number of peers that have already been assigned an expert share.
-        """
-        shares = even_shares(self.model.num_experts, self.placement)
-        if self.placement.experts_per_peer is None:
-            return len(shares[owner_index % len(shares)])
-        return min(self.placement.experts_per_peer, self.model.num_experts)
 
     def share_sizes(self, min_experts: int, max_experts: int) -> list[int]:
         """Returns candidate share sizes from `min_experts` to `max_experts`, in ascending order.

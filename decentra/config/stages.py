@@ -15,8 +15,8 @@ from typing import Annotated
 from pydantic import Field, ValidationError, model_validator
 
 from decentra.config.dataset import DatasetSpec
-from decentra.config.formats import IMPLIED, describe_missing_feature
-from decentra.config.manifest import Manifest, RunKind
+from decentra.config.formats import IMPLIED
+from decentra.config.manifest import Manifest
 from decentra.config.sections import MIN_PRETRAINING_ROUNDS, FrozenConfig, StopSpec
 from decentra.errors import ConfigError
 from decentra.runtime.units import pluralise
@@ -70,28 +70,6 @@ class StageSpec(FrozenConfig):
             raise ValueError("stop: a stage can only set tokens, rounds and min_rounds")
         return self
 
-    @staticmethod
-    def from_manifest(manifest: Manifest) -> StageSpec:
-        """Returns the first stage, which the manifest defines.
-
-        The stage's `lr_decay` is 1 for schedulers that decay throughout, such as "cosine".
-        """
-        peak_lr = manifest.inner_lr or 0.0
-        scheduler = str((manifest.sft or {}).get("lr_scheduler_type", DEFAULT_SCHEDULER))
-        lr_decay = manifest.inner.decay_fraction
-        if scheduler != DEFAULT_SCHEDULER:
-            lr_decay = 0.0 if scheduler.startswith("constant") else 1.0
-        return StageSpec(
-            number=1,
-            stop=manifest.stop.limits_only(),
-            start_lr=peak_lr,
-            peak_lr=peak_lr,
-            final_lr=peak_lr * manifest.inner.floor_fraction if lr_decay else peak_lr,
-            stable_lr=peak_lr,
-            lr_decay=lr_decay,
-            dataset=manifest.dataset,
-        )
-
     def learning_rate(self, progress: float, num_rounds: int) -> float:
         """Returns the learning rate at the given point in the stage.
 
@@ -119,35 +97,6 @@ class StageSpec(FrozenConfig):
                 f"{MAX_ENCODED_BYTES:,}, or about 1,000 files. Choose a smaller --dataset-config"
             )
         return encoded
-
-    def check_fits(self, manifest: Manifest) -> None:
-        """Raises ConfigError if the run does not support stages or this stage's dataset.
-
-        A stage may not change the kind of data that the peers agreed to train on.
-        """
-        check_has_stages(manifest)
-        if self.dataset is None:
-            return
-        if manifest.dataset is None:
-            raise ConfigError(
-                "--dataset: the peers of this run train on their own files, so the run cannot "
-                "switch to a public dataset. Start a new run from the pulled model instead"
-            )
-        if self.dataset.is_plain_text != manifest.dataset.is_plain_text:
-            expected = "plain text" if manifest.dataset.is_plain_text else "chats or questions"
-            raise ConfigError(f"--dataset: expected {expected}, like the run's first dataset")
-
-
-def check_has_stages(manifest: Manifest) -> None:
-    """Raises ConfigError if the run does not support stages."""
-    if manifest.has_stages:
-        return
-    reason = "stages require an async run created by 'decentra init'"
-    if manifest.kind is RunKind.RECIPE and not manifest.is_sync:
-        reason = describe_missing_feature("stages", manifest.format)
-    raise ConfigError(
-        f"{reason}. When this run has ended, 'decentra resume' extends it by the same budget"
-    )
 
 
 @lru_cache(maxsize=MAX_STAGES)

@@ -11,6 +11,8 @@ Terms:
 """
 
 from decentra.config import CodecName, Manifest, RunKind, bytes_per_s
+from decentra.config.resolve import resolve
+from decentra.config.rules import CodecRules
 from decentra.config.sections import MAX_COUNT
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
 from decentra.deltas.compression.packet import max_packet_bytes
@@ -29,7 +31,6 @@ from decentra.devices.footprint import (
     stacks_bytes,
 )
 from decentra.ids import BUFFERS, DENSE, ModuleId, expert_module, get_experts
-from decentra.protocol.coordination.client_sampling import sample_size
 from decentra.protocol.coordination.progress_tracker import DEFAULT_PEERS
 from decentra.runtime.units import DAY_S, format_bytes
 from decentra.storage.fragment_store import MAX_UPDATES_PER_CHECKPOINT, ROUNDS_PER_CHECKPOINT
@@ -83,21 +84,22 @@ def with_log_sizes(manifest: Manifest, layout: Layout) -> Manifest:
     experts = [fragment for fragment in layout.fragments if get_experts(fragment.module)]
     dense = [fragment for fragment in layout.fragments if not get_experts(fragment.module)]
     parameter_fragments = [fragment for fragment in dense if fragment.module != BUFFERS]
+    codecs = resolve(manifest).codecs
     sizes = {
         "trainable_dense": sum(fragment.num_elements for fragment in dense),
         "trainable_experts": sum(fragment.num_elements for fragment in experts),
         "dense_delta_bytes": sum(
-            _delta_bytes(manifest, fragment) for fragment in parameter_fragments
+            _delta_bytes(codecs, fragment) for fragment in parameter_fragments
         ),
-        "expert_delta_bytes": sum(_delta_bytes(manifest, fragment) for fragment in experts),
+        "expert_delta_bytes": sum(_delta_bytes(codecs, fragment) for fragment in experts),
     }
     size = manifest.model.size.model_copy(update=sizes)
     model = manifest.model.model_copy(update={"size": size})
     return manifest.model_copy(update={"model": model})
 
 
-def _delta_bytes(manifest: Manifest, fragment: Fragment) -> int:
-    codec = get_delta_codec(fragment, manifest)
+def _delta_bytes(codecs: CodecRules, fragment: Fragment) -> int:
+    codec = get_delta_codec(fragment, codecs)
     return round(_typical_bytes(codec, max_packet_bytes(fragment, codec)))
 
 
@@ -116,7 +118,7 @@ def _size_ratio(codec: str, reference: str) -> float:
 
 def _update_size_ratio(manifest: Manifest, module: ModuleId) -> float:
     """Returns the ratio of the encoded update size to the encoded delta size for a module."""
-    delta_codec = manifest.get_codec(module)
+    delta_codec = resolve(manifest).codecs.for_module(module)
     ratio = _size_ratio(manifest.codec.updates or delta_codec, delta_codec)
     if manifest.is_sync or not manifest.is_pretraining:
         return ratio
@@ -224,13 +226,15 @@ def _host_written_bytes(manifest: Manifest) -> float:
 def _momentum_bytes(manifest: Manifest) -> int:
     """Returns the size of the outer optimizer's state, if reducers hand it over in int8."""
     spans = ((0, manifest.model.size.trainable_bytes // FLOAT_BYTES),)
-    return num_transferred_vectors(manifest) * CODECS[FINE_CODEC].max_size(spans)
+    num_vectors = num_transferred_vectors(resolve(manifest).aggregation)
+    return num_vectors * CODECS[FINE_CODEC].max_size(spans)
 
 
 def _num_state_vectors(manifest: Manifest) -> int:
     """Returns the number of fp32 state vectors of an outer optimizer that only the host runs."""
     optimizer = BUILT_IN.get(manifest.outer.optimizer)  # Custom optimizers may not be installed.
-    return 0 if optimizer is None or manifest.is_reduced_by_peers else optimizer.num_state_vectors
+    is_handed_over = resolve(manifest).aggregation.is_reduced_by_peers
+    return 0 if optimizer is None or is_handed_over else optimizer.num_state_vectors
 
 
 def describe_writes(manifest: Manifest, round_bytes: float) -> str:
@@ -263,10 +267,9 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     num_in_host_memory = SIDECAR_COPIES * (num_trainable - num_mapped) + num_mapped
     fragment_size = max(MAX_ELEMENTS, num_trainable / MAX_FRAGMENTS)
     num_in_host_memory += (max_host_threads(manifest) - 1) * HOST_THREAD_COPIES * fragment_size
-    host_copies = (
-        HOST_DISK_COPIES + COPIES_PER_CHECKPOINT * make_retention(manifest).max_checkpoints()
-    )
-    host_copies += max_states(manifest) * _num_state_vectors(manifest)
+    retention = make_retention(resolve(manifest))
+    host_copies = HOST_DISK_COPIES + COPIES_PER_CHECKPOINT * retention.max_checkpoints()
+    host_copies += max_states(retention) * _num_state_vectors(manifest)
     num_on_host_disk = host_copies * num_trainable + num_mapped
     optimizer_bytes = _optimizer_disk_bytes(manifest, workload)
     files_bytes = manifest.file_bytes + optimizer_bytes
@@ -292,7 +295,7 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
         **round_traffic(manifest, workload.num_experts),
     }
     held_bytes = _momentum_bytes(manifest)
-    if manifest.codec.error_decay and manifest.has_residuals:
+    if manifest.codec.error_decay and resolve(manifest).codecs.has_residuals:
         held_bytes += CODECS[FINE_CODEC].max_size(((0, num_trainable),))
     estimates["host_memory_bytes"] += held_bytes
     estimates["host_disk_bytes"] += held_bytes
@@ -324,7 +327,8 @@ def expected_peers(manifest: Manifest) -> int:
 
 def rounds_per_cycle(manifest: Manifest) -> float:
     """Returns the number of rounds needed for every expected peer to send one delta."""
-    return 1.0 if manifest.is_sync else max(1.0, expected_peers(manifest) / sample_size(manifest))
+    sample_size = resolve(manifest).pacing.sample_size
+    return 1.0 if manifest.is_sync else max(1.0, expected_peers(manifest) / sample_size)
 
 
 def host_bytes_per_interval(manifest: Manifest) -> float:
@@ -387,7 +391,7 @@ def delta_core_s(manifest: Manifest) -> float:
     size = manifest.model.size
 
     def delta_s(module: ModuleId, num_values: int, num_bytes: int) -> float:
-        if manifest.get_codec(module) in SPARSE_CODECS:
+        if resolve(manifest).codecs.for_module(module) in SPARSE_CODECS:
             return HOST_S_PER_SPARSE_BYTE * num_bytes
         return HOST_S_PER_DENSE_VALUE * num_values
 
@@ -450,7 +454,9 @@ def with_codecs(manifest: Manifest, deltas: CodecName, updates: CodecName | None
     changed = manifest.model_copy(update={"codec": codec})
 
     def scale(num_bytes: int, module: ModuleId) -> int:
-        return round(num_bytes * _size_ratio(changed.get_codec(module), manifest.get_codec(module)))
+        new_codec = resolve(changed).codecs.for_module(module)
+        old_codec = resolve(manifest).codecs.for_module(module)
+        return round(num_bytes * _size_ratio(new_codec, old_codec))
 
     size = manifest.model.size
     sizes = {

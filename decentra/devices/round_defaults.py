@@ -1,6 +1,7 @@
 """Chooses a new run's round interval, timeouts and number of senders from the cost model."""
 
 from decentra.config import CodecSpec, Manifest, bytes_per_s
+from decentra.config.resolve import MIN_SAMPLE_SIZE
 from decentra.config.sections import MAX_SENDERS
 from decentra.deltas.fragments.layout import Layout
 from decentra.deltas.outer.encoding import DENSE_CODEC
@@ -19,7 +20,6 @@ from decentra.devices.forecast import (
     with_codecs,
     with_log_sizes,
 )
-from decentra.protocol.coordination.client_sampling import MIN_SAMPLE_SIZE
 
 # Trainers are sampled only if their deltas would lengthen a round by more than this factor, because
 # sampling multiplies the number of updates that the host computes and sends.

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from decentra.averaging.admin_commands import encode_stage_command
 from decentra.averaging.client import AveragingClient
+from decentra.config.resolve import resolve
 from decentra.config.stages import StageSpec
 from decentra.errors import ConfigError, Refused
 from decentra.gossip.service_pipe import ServicePipes
@@ -19,6 +20,7 @@ from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import sign_stage
 from decentra.protocol.log_encoding import MAX_ENTRY_BYTES
 from decentra.protocol.messages import RestorePoint, RestorePoints
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.names import Subject
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import with_folder
@@ -106,7 +108,7 @@ class AdminClient:
     async def read_state(self) -> RunState:
         """Returns the run's current state."""
         answer = (await self._send("snapshot", "")).encode()
-        state = RunState(self._run.manifest())
+        state = new_run_state(resolve(self._run.manifest()))
         snapshot = serialization.from_bytes(log.Snapshot, answer, max_bytes=MAX_ENTRY_BYTES)
         state.check(snapshot)
         state.apply(1, snapshot)
@@ -126,7 +128,9 @@ class AdminClient:
             if isinstance(target, str):
                 entries = (await reader.history()).entries
                 target = round_before(reader.manifest, entries, points, target)
-            return plan_rollback((await reader.status()).state, points, target, lr_factor)
+            return plan_rollback(
+                reader.manifest, (await reader.status()).state, points, target, lr_factor
+            )
 
     async def roll_back(self, plan: RollbackPlan) -> str:
         """Rolls the run back to the weights in `plan`. This call has no timeout."""

@@ -20,8 +20,7 @@ from importlib import import_module
 from typing import Any
 
 from decentra.averaging.client import AveragingClient
-from decentra.config import PeerConfig
-from decentra.deltas.outer.optimizers import make_outer_optimizer
+from decentra.config import Manifest, PeerConfig
 from decentra.errors import PortTaken
 from decentra.host.alerts import WarningReporter
 from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
@@ -49,6 +48,7 @@ from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import with_folder
+from decentra.runs.outer_optimizer import load_outer_optimizer
 from decentra.runs.peer_state import CREDENTIALS_FILE
 from decentra.runs.run_dir import INVITE_FILE, RunDir, ServicePort, check_initial_checkpoint
 from decentra.runtime import interrupts
@@ -167,7 +167,7 @@ async def run_host(
         Superseded: Another host process has taken over the run.
     """
     manifest = run.manifest()
-    make_outer_optimizer(manifest)  # Fail early if the outer optimizer is not installed.
+    load_outer_optimizer(manifest)  # Fail early if the outer optimizer is not installed.
     show_command = shell_command("decentra", "show", run.root)
     already_hosted = f"this run is already hosted here; to see its invite, run {show_command}"
     listen = join_address(options.listen_host, options.service_port)
@@ -196,7 +196,7 @@ async def run_host(
         advertised = log.Advertised(addresses.endpoint.services)
         run_optional_task(stack, running.service.submit_command(advertised), events)
         tokens = host_tokens(options.invitees, running.service.coordinator.state)
-        if tokens[0].uses > 1 and running.service.manifest.is_sync:
+        if tokens[0].uses > 1 and manifest.is_sync:
             expect_uses(run, tokens[0], is_from_host=True)
         invited = ParticipantCommand(
             tuple((token.name, token.id) for token in tokens if token.name)
@@ -229,7 +229,7 @@ def make_invites(
         services: The addresses of the averaging service.
     """
     tokens: dict[str, Token | None] = {token.name: token for token in host_tokens(invitees, state)}
-    if invitees.is_open_invite(state.manifest):
+    if invitees.is_open_invite(run.manifest()):
         tokens = {"": None}
     invites = {
         name: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
@@ -244,7 +244,7 @@ def _list_peers(running: RunningService) -> Iterable[PeerView]:
 
 
 def _collect_warnings(running: RunningService, run: RunDir) -> dict[str, str]:
-    return host_status(running.service, running.evaluations, run.root)["warnings"]
+    return host_status(running.manifest, running.service, running.evaluations, run.root)["warnings"]
 
 
 async def _import_slow_modules(stop: StopRequest) -> None:
@@ -278,11 +278,12 @@ async def _open_to_peers(
         hosts = tuple(host for host in hosts if get_scope(host) is Scope.INTERNET)
     local_nodes = [f"{multiaddress(host, node.port)}/p2p/{node.peer}" for host in hosts]
     bootstrap = (*relays, *local_nodes)
+    manifest = running.manifest
     state = running.service.coordinator.state
     invites = {}
     if run.run_key_file.exists():
         invites = make_invites(run, options.invitees, state, bootstrap, endpoint.services)
-        _note_invitees(run, options.invitees, state, invites)
+        _note_invitees(run, options.invitees, manifest, state, invites)
     chain = running.server.identity.chain
     open_invite = Invite(chain.run_id, chain.run_public, bootstrap, endpoint.services).for_others()
 
@@ -291,10 +292,11 @@ async def _open_to_peers(
         page_host = endpoint.hosts[-1]  # The page's port is not forwarded.
     folder = Folder(run.host)
     pages = serve_host_page(
+        manifest,
         running.service,
         running.evaluations,
         folder,
-        get_public_invite=lambda: get_public_invite(run, state, open_invite, time.time()),
+        get_public_invite=lambda: get_public_invite(run, manifest, state, open_invite, time.time()),
         get_host_invite=lambda: (folder.read(INVITE_FILE) or b"").decode().partition("\n")[0],
         listen_host=options.page_listen_host,
         public_host=page_host,
@@ -304,9 +306,11 @@ async def _open_to_peers(
     page_url, organiser_page_url = await stack.enter_async_context(pages)
     end_reason = state.stop_reason if state.is_over else None
     invitees = [invitee.name for invitee in saved_invitees(run).values()]
-    warnings = participant_warnings(options.invitees, state)
-    if invites and options.invitees.is_shared(state.manifest):
-        warnings += filter(None, [with_folder(describe_shared_invite(run, state), run.root)])
+    warnings = participant_warnings(options.invitees, manifest, state)
+    if invites and options.invitees.is_shared(manifest):
+        warnings += filter(
+            None, [with_folder(describe_shared_invite(run, manifest, state), run.root)]
+        )
     return HostAddresses(
         invites,
         bootstrap,
@@ -316,20 +320,19 @@ async def _open_to_peers(
         end_reason,
         waits_for=with_folder(describe_participants(options.invitees, state, invitees), run.root),
         participant_warnings=warnings,
-        public_invite=get_public_invite(run, state, open_invite, time.time()),
+        public_invite=get_public_invite(run, manifest, state, open_invite, time.time()),
     )
 
 
 def _note_invitees(
-    run: RunDir, invitees: Invitees, state: RunState, invites: dict[str, Invite]
+    run: RunDir, invitees: Invitees, manifest: Manifest, state: RunState, invites: dict[str, Invite]
 ) -> None:
-    manifest = state.manifest
     if invitees.names and manifest.outer.judges_guests:
         note_members(run)
     # After its invite was closed, a restarted host prints a new one. That must not appear on the
     # page unasked.
     is_first = manifest.admission.mode != "open" and not has_public_invite(run)
-    if invitees.is_shared(manifest) and is_first and is_safe_to_post(run, state):
+    if invitees.is_shared(manifest) and is_first and is_safe_to_post(run, manifest, state):
         note_public_invite(run, invites[""])
 
 
@@ -351,7 +354,7 @@ async def open_storage_peer(
     await asyncio.to_thread(
         check_initial_checkpoint,
         run.initial_checkpoint,
-        running.service.manifest,
+        running.manifest,
         with_weights=needs_initial_weights,
     )
     access = await _admit_storage_peer(running, run, listen_host)
@@ -383,7 +386,7 @@ async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host:
     """
     identity = running.server.identity
     chain = TrustChain(identity.chain.run_id, identity.chain.run_public)
-    manifest = running.service.manifest
+    manifest = running.manifest
     key = load_or_create_key(run.host / IDENTITY_KEY_FILE)
     process = os.urandom(8).hex()
 

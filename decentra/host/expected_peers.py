@@ -7,7 +7,6 @@ directory, which also reaches a host that is offline or restarts before the run 
 from contextlib import suppress
 from dataclasses import dataclass
 
-from decentra.config import Manifest
 from decentra.errors import RejectedPayload
 from decentra.protocol import participation, serialization
 from decentra.protocol.auth.credentials import Token
@@ -35,12 +34,12 @@ def expect_uses(run: RunDir, token: Token, *, is_from_host: bool = False) -> Non
     Folder(run.invitees).replace(name + SUFFIX, serialization.to_bytes(note))
 
 
-def is_head_count(uses: int, manifest: Manifest) -> bool:
+def is_head_count(uses: int, max_peers: int) -> bool:
     """Returns whether an invite's uses say how many peers will come.
 
     An invite that can fill the run only means that everybody is welcome.
     """
-    return 1 < uses < manifest.admission.max_peers
+    return 1 < uses < max_peers
 
 
 def count_expected(run: RunDir, state: RunState, wall_s: float) -> int:
@@ -48,7 +47,7 @@ def count_expected(run: RunDir, state: RunState, wall_s: float) -> int:
 
     Only the largest invite counts, because a second one may merely replace the first.
     """
-    if not state.manifest.is_sync or state.may_merge:
+    if not state.rules.is_sync or state.may_merge:
         return 0
     counts = []
     for path in run.invitees.glob(f"*{SUFFIX}"):
@@ -56,7 +55,7 @@ def count_expected(run: RunDir, state: RunState, wall_s: float) -> int:
             note = serialization.from_bytes(_Note, path.read_bytes())
             is_closed = note.invite in state.revoked | state.closed_invites
             is_usable = not is_closed and not 0 < note.expires_at_s < wall_s
-            if is_usable and is_head_count(note.uses, state.manifest):
+            if is_usable and is_head_count(note.uses, state.rules.admission.max_peers):
                 counts.append(_count_with(note, state))
     return max(counts, default=0)
 

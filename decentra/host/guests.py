@@ -3,6 +3,7 @@
 `decentra invite` may run while the host is offline, so it leaves a note in the run's directory.
 """
 
+from decentra.config import Manifest
 from decentra.protocol.placement import num_needed_members
 from decentra.protocol.run_state import RunState
 from decentra.runs.run_dir import RunDir
@@ -20,17 +21,15 @@ def has_invited_members(run: RunDir) -> bool:
     return (run.invitees / MEMBERS_NOTE).exists()
 
 
-def is_safe_to_post(run: RunDir, state: RunState) -> bool:
+def is_safe_to_post(run: RunDir, manifest: Manifest, state: RunState) -> bool:
     """Returns whether the run checks the work of strangers with a shared or open invite."""
-    manifest = state.manifest
     has_members = state.judges_guests or has_invited_members(run)
     return manifest.outer.judges_guests and has_members and not manifest.accepts_own_data
 
 
-def describe_shared_invite(run: RunDir, state: RunState) -> str:
+def describe_shared_invite(run: RunDir, manifest: Manifest, state: RunState) -> str:
     """Returns a warning if strangers with a shared or open invite could ruin the model, or ""."""
-    manifest = state.manifest
-    if is_safe_to_post(run, state):
+    if is_safe_to_post(run, manifest, state):
         return ""
     unsafe = "this invite is unsafe to post in public: a few colluding peers could ruin the model"
     if manifest.allow_own_data:
@@ -39,6 +38,6 @@ def describe_shared_invite(run: RunDir, state: RunState) -> str:
         return f"{unsafe}. Only a new asynchronous run on a public dataset can check its guests."
     return (
         f"{unsafe}, because the run has no members to check its guests against. Invite "
-        f"{num_needed_members(manifest)} people whom you know by name: "
+        f"{num_needed_members(state.rules)} people whom you know by name: "
         "decentra invite RUN_DIR NAME,NAME"
     )

@@ -83,23 +83,22 @@ def describe_participants(invited: Invitees, state: RunState, invitees: Sequence
 
     `invitees` are the names that were invited while the host was offline.
     """
-    stop = state.manifest.stop
-    if state.is_stopping or (state.may_merge and not state.manifest.is_sync):
+    rules = state.rules.admission
+    if state.is_stopping:
         return ""
     command = "\n    decentra excuse RUN_DIR"
-    if not state.manifest.is_sync:
-        return (
-            f"The run begins when {stop.peers} trainers have joined. To begin with fewer:{command}"
-        )
+    if not state.rules.is_sync:
+        start = f"The run begins when {rules.num_awaited} trainers have joined"
+        return "" if state.may_merge else f"{start}. To begin with fewer:{command}"
 
     new_names = _new_names([*invited.names, *invitees], state)
     awaited = [participant.name for participant in participation.expected(state)] + new_names
-    uses = invited.uses if is_head_count(invited.uses or 0, state.manifest) else None
-    num_expected = stop.peers or (0 if invited.names else uses or DEFAULT_PEERS)
+    uses = invited.uses if is_head_count(invited.uses or 0, rules.max_peers) else None
+    num_expected = rules.num_awaited or (0 if invited.names else uses or DEFAULT_PEERS)
     num_unnamed = num_expected - len(participation.eligible(state)) - len(new_names)
     if num_unnamed > 0 and not state.may_merge:
         trainers = "1 trainer" if num_unnamed == 1 else f"{num_unnamed} trainers"
-        option = "init --peers" if stop.peers or not uses else "--uses"
+        option = "init --peers" if rules.num_awaited or not uses else "--uses"
         awaited.append(f"{trainers} of any name ({option})")
     participants = (
         ", ".join([*awaited, "and any other peer that joins"])
@@ -109,9 +108,8 @@ def describe_participants(invited: Invitees, state: RunState, invitees: Sequence
     return f"Each round waits for {participants}. To continue without absent peers:{command}"
 
 
-def participant_warnings(invitees: Invitees, state: RunState) -> list[str]:
+def participant_warnings(invitees: Invitees, manifest: Manifest, state: RunState) -> list[str]:
     """Returns warnings about conflicts between the invitees and the run's settings or state."""
-    manifest = state.manifest
     warnings = [TRUSTED_IGNORED_WARNING] if invitees.is_trusted and manifest.is_sync else []
     for member in filter(None, map(state.find_member, invitees.names)):
         if member.peer in state.revoked:

@@ -8,6 +8,7 @@ directory. The note has only the token, because the host's addresses can change.
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from decentra.config import Manifest
 from decentra.errors import Refused, RejectedPayload
 from decentra.host.guests import is_safe_to_post
 from decentra.protocol import serialization
@@ -44,11 +45,14 @@ def admits_only_guests(token: Token) -> bool:
     return token.uses > 1 and token.role in (None, Role.TRAINER) and not has_rights
 
 
-def get_public_invite(run: RunDir, state: RunState, open_invite: Invite, wall_s: float) -> str:
+def get_public_invite(
+    run: RunDir, manifest: Manifest, state: RunState, open_invite: Invite, wall_s: float
+) -> str:
     """Returns the invite for the page, or "" if there is none that may be shown and would work.
 
     Args:
         run: The run's directory.
+        manifest: The run's configuration.
         state: The run's state.
         open_invite: An invite with the host's current addresses, and no token.
         wall_s: The Unix time.
@@ -56,7 +60,7 @@ def get_public_invite(run: RunDir, state: RunState, open_invite: Invite, wall_s:
     with suppress(OSError, RejectedPayload, Refused):
         saved = Folder(run.host).read(NOTE_FILE)
         note = _Note() if saved is None else serialization.from_bytes(_Note, saved)
-        is_shown = is_safe_to_post(run, state) if note.is_shown is None else note.is_shown
+        is_shown = is_safe_to_post(run, manifest, state) if note.is_shown is None else note.is_shown
         invite = replace(open_invite, token=note.token)
         if is_shown and _admits_guest(invite, state, wall_s):
             return invite.encode()
@@ -67,7 +71,7 @@ def _admits_guest(invite: Invite, state: RunState, wall_s: float) -> bool:
     if state.is_admission_closed:
         return False
     if not invite.token:
-        return state.manifest.admission.mode == "open"
+        return state.rules.admission.is_open
     token = get_token(invite)
     is_withdrawn = token.id in state.revoked or token.id in state.closed_invites
     is_spent = state.invite_uses[token.id] >= token.uses or 0 < token.expires_at_s < wall_s

@@ -89,7 +89,7 @@ class Publisher:
         if not name or (self.folder / name / DONE_FILE).exists():
             return
         # Exports are never deleted, so they must leave the disk space that the run itself needs.
-        manifest = self.state.manifest
+        manifest = self.run.manifest()
         run_bytes = round(forecast_resources(manifest)["host_disk_bytes"])
         num_bytes = run_bytes + initial_download_bytes(manifest)
         check_free_disk(self.folder, num_bytes, "an export, with a reserve for the run,")

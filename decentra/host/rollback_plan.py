@@ -33,11 +33,16 @@ class RollbackPlan:
 
 
 def plan_rollback(
-    state: RunState, points: Sequence[RestorePoint], to_round: int, lr_factor: float | None = None
+    manifest: Manifest,
+    state: RunState,
+    points: Sequence[RestorePoint],
+    to_round: int,
+    lr_factor: float | None = None,
 ) -> RollbackPlan:
     """Plans a rollback.
 
     Args:
+        manifest: The run's configuration.
         state: The state of the run.
         points: The rounds that the host can restore.
         to_round: The exact round to roll back to.
@@ -53,7 +58,7 @@ def plan_rollback(
         raise ConfigError(
             f"--to: expected a round before the latest round ({state.num_rounds}), got {to_round}"
         )
-    if lr_factor is not None and state.manifest.kind is RunKind.CUSTOM:
+    if lr_factor is not None and manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
             "--lr-factor: the peers of this run set the learning rate in their custom training "
             "loops. Omit this option, and ask them to lower the learning rate there"
@@ -113,10 +118,10 @@ def _describe(state: RunState, number: int) -> str:
         f"This rolls the run back to {target}, and discards the work of all peers in "
         f"{format_rounds(discarded)}."
     )
-    if not state.manifest.is_sync:
+    if not state.rules.is_sync:
         return f"{text} The budget already used is not restored."
 
-    num_rounds = state.manifest.stop.num_sync_rounds
+    num_rounds = state.rules.slices.num_rounds
     last_round = number - number % num_rounds + num_rounds
     names = [
         name

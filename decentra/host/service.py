@@ -19,6 +19,7 @@ from decentra.averaging.server import AveragingServer, ServiceIdentity
 from decentra.averaging.service import Service
 from decentra.averaging.tls import load_or_create_tls
 from decentra.config import Manifest
+from decentra.config.resolve import resolve
 from decentra.errors import ConfigError, ManifestMismatch, Refused
 from decentra.host.expected_peers import count_expected
 from decentra.ids import compute_digest
@@ -54,6 +55,7 @@ class RunningService:
     """A running averaging service and its gRPC server.
 
     Attributes:
+        manifest: The run's configuration.
         service: The service's logic and its log, without the transport layer.
         server: The gRPC server that exposes `service`.
         port: The port that the server listens on.
@@ -62,6 +64,7 @@ class RunningService:
         evaluations: The losses that the peers have reported.
     """
 
+    manifest: Manifest
     service: Service
     server: AveragingServer
     port: int
@@ -102,7 +105,7 @@ async def averaging_service(
         identity = service_identity(run, manifest)
         host_id = load_or_create_key(run.host / IDENTITY_KEY_FILE).peer_id
         service = Service(
-            manifest=manifest,
+            rules=resolve(manifest),
             trust=identity.chain,
             certificate=identity.signed_certificate,
             key=identity.service_key,
@@ -129,6 +132,7 @@ async def averaging_service(
         pump = run_in_background(stack, service.run())
         run_optional_task(stack, evaluations.run(), events)
         yield RunningService(
+            manifest=manifest,
             service=service,
             server=server,
             port=port,

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from decentra.config import DatasetSpec, StopSpec, parse_config
-from decentra.config.sections import MAX_COUNT
+from decentra.config.sections import MAX_COUNT, InnerSpec
 from decentra.config.stages import MAX_STAGES, MAX_WARMUP_ROUNDS, MIN_COOLDOWN_ROUNDS, StageSpec
 from decentra.errors import ConfigError
 from decentra.protocol.run_state import RunState
@@ -67,10 +67,13 @@ class StageRequest:
             )
 
 
-def plan_stage(state: RunState, request: StageRequest, current_lr: float) -> StageSpec:
+def plan_stage(
+    inner: InnerSpec, state: RunState, request: StageRequest, current_lr: float
+) -> StageSpec:
     """Returns the next stage of a run.
 
     Args:
+        inner: The manifest's settings of the learning rate's decay.
         state: The state of the run.
         request: The requested changes.
         current_lr: The current learning rate according to the stage's schedule.
@@ -81,7 +84,7 @@ def plan_stage(state: RunState, request: StageRequest, current_lr: float) -> Sta
     current_spec = state.stage.spec
     if current_spec.number == MAX_STAGES:
         raise ConfigError(f"a run has at most {MAX_STAGES} stages; start a new run from its model")
-    floor = _current_floor(state) if request.lr_floor is None else request.lr_floor
+    floor = _current_floor(inner, state) if request.lr_floor is None else request.lr_floor
     stable_lr = request.learning_rate or current_spec.stable_lr
 
     if request.is_cooldown:
@@ -93,7 +96,7 @@ def plan_stage(state: RunState, request: StageRequest, current_lr: float) -> Sta
     elif request.is_extension:
         stop = _extended_budget(state, request)
         peak_lr = stable_lr
-        lr_decay = _extended_decay(state, parse_config(StopSpec, stop, "stage"))
+        lr_decay = _extended_decay(inner, state, parse_config(StopSpec, stop, "stage"))
     else:
         stop = _remaining_budget(state).model_dump()
         lr_decay = _remaining_decay(state)
@@ -114,17 +117,17 @@ def plan_stage(state: RunState, request: StageRequest, current_lr: float) -> Sta
         "dataset": request.dataset,
     }
     stage = parse_config(StageSpec, fields, "stage")
-    stage.check_fits(state.manifest)
+    state.rules.stages.check(stage)
     return stage
 
 
-def _current_floor(state: RunState) -> float:
+def _current_floor(inner: InnerSpec, state: RunState) -> float:
     """Returns the latest `--lr-floor`, or the manifest's floor if no stage has changed it.
 
     A stage stores only its final learning rate. The ratio to its peak is the floor, unless the
     stage took over the final learning rate of its predecessor, or has none.
     """
-    floor = state.manifest.inner.floor_fraction
+    floor = inner.floor_fraction
     for before, spec in pairwise(stage.spec for stage in state.stages):
         has_same_end = spec.final_lr == min(before.final_lr, spec.peak_lr)
         keeps_schedule = has_same_end and spec.stable_lr == before.stable_lr
@@ -144,14 +147,14 @@ def _remaining_peak(state: RunState, current_lr: float) -> float:
     return current_spec.learning_rate(state.progress or 0.0, num_rounds=MAX_WARMUP_ROUNDS)
 
 
-def _extended_decay(state: RunState, stop: StopSpec) -> float:
+def _extended_decay(inner: InnerSpec, state: RunState, stop: StopSpec) -> float:
     """Returns the fraction of the extended budget in which the learning rate decays.
 
     The decay phase covers at least as many rounds as it did before the extension.
     """
     if not state.stages[0].spec.lr_decay:
         return 0.0
-    default = state.manifest.inner.decay_fraction
+    default = inner.decay_fraction
     if state.progress == 1 or not (state.num_rounds and state.num_tokens):
         return default
     round_tokens = state.num_tokens / state.num_rounds

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from decentra.averaging.server import ServiceIdentity
 from decentra.config import Manifest, manifest_from_bytes
+from decentra.config.resolve import resolve
 from decentra.errors import ConfigError, IntegrityError
 from decentra.host.service import service_identity
 from decentra.ids import Digest
@@ -67,13 +68,13 @@ def take_over(run: RunDir, source: Path) -> None:
             f"{source} has only some of the run's weights; pass another peer's state directory"
         )
     trust = TrustChain(manifest.run_id(), run.run_key().public)
-    peer_log = SignedLog(manifest, trust)
+    peer_log = SignedLog(resolve(manifest), trust)
     peer_log.load(state.entries, str(source / STATE_FILE))  # Verify before writing anything.
     check_state_dir(run.host)
 
     Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
     with locked_dir(run.host, "a host is running in this folder; stop it first"):
-        host_log = SignedLog(manifest, trust)
+        host_log = SignedLog(resolve(manifest), trust)
         with closing(LogStore(run.host / LOG_FILE)) as store:
             host_log.load(store.newest()[1], str(run.host / LOG_FILE))
             newest_term = max(host_log.state.term, peer_log.state.term)
@@ -90,7 +91,7 @@ def take_over(run: RunDir, source: Path) -> None:
                 # Truncate the peer's log to the updates that it has applied. The rest cannot be
                 # downloaded, because the running peers are on the other side of the fork.
                 state = state.without_unapplied_entries()
-                peer_log = SignedLog(manifest, trust)
+                peer_log = SignedLog(resolve(manifest), trust)
                 peer_log.extend(state.entries)
                 state = replace(state, entries=_sign_new_term(peer_log, identity, host_log.state))
             if new_entries or is_fork or not (run.host / STATE_FILE).is_file():
@@ -156,7 +157,7 @@ def _shared_checkpoints(
         return ()
     shared = []
     for checkpoint in saved.checkpoints if saved else ():
-        may_be_rolled_back = new_state.branch != old_state.branch and not new_state.manifest.is_sync
+        may_be_rolled_back = new_state.branch != old_state.branch and not new_state.rules.is_sync
         is_kept = checkpoint.point.round in new_state.milestones or not may_be_rolled_back
         if (
             is_kept
@@ -181,8 +182,18 @@ def _copy_state(
     _copy_blobs(stored, BlobStore(run.initial_checkpoint), [manifest.layout_digest, *model_files])
     weights = [digest for files in state.files for digest in files.digests]
     _copy_blobs(stored, BlobStore(run.host / peer_state.BLOBS_DIR), weights)
-    adopted = replace(state.for_new_host(is_sync=manifest.is_sync), checkpoints=checkpoints)
+    adopted = replace(verifiable_state(state, manifest), checkpoints=checkpoints)
     Folder(run.host).replace(STATE_FILE, adopted.to_bytes())
+
+
+def verifiable_state(state: ReplicaState, manifest: Manifest) -> ReplicaState:
+    """Returns a peer's state without the fields that a new host cannot verify.
+
+    Only the log entries are signed, so a malicious peer could inject weights through the other
+    fields. `recent_rounds` is kept only in a synchronous run, whose log has a digest of each round.
+    """
+    recent_rounds = state.recent_rounds if manifest.is_sync else ()
+    return ReplicaState(state.entries, state.files, recent_rounds=recent_rounds)
 
 
 def _copy_blobs(source: BlobStore, target: BlobStore, digests: Iterable[Digest]) -> None:

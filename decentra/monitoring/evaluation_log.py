@@ -19,7 +19,6 @@ from decentra.ids import PeerId
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.membership import PeerRecord
 from decentra.protocol.evaluation import (
-    FIRST_FORMAT_WITH_FINAL_LOSSES,
     NO_WEIGHTS,
     PeerEvaluation,
     TrainingStats,
@@ -128,8 +127,8 @@ class EvaluationLog:
         counters = trainer.counters
         if counters.branch != self._coordinator.state.branch or counters.state == "trial":
             return None
-        manifest = self._coordinator.state.manifest
-        has_digests = not manifest.is_sync and manifest.format >= FIRST_FORMAT_WITH_FINAL_LOSSES
+        rules = self._coordinator.state.rules
+        has_digests = not rules.is_sync and rules.pacing.awaits_final_losses
         num_rounds = self._coordinator.state.num_rounds
         reported = PeerEvaluation(
             peer=trainer.peer,
@@ -147,7 +146,7 @@ class EvaluationLog:
         )
         curve = self._curves.get(trainer.peer, ())
         if _is_new(reported, curve):
-            if curve and not manifest.is_sync:
+            if curve and not rules.is_sync:
                 reported = _with_initial_losses(reported, curve[-1])
             return replace(reported, stats=self._with_base_loss(reported.stats))
         if curve and not trainer.is_live and counters.num_steps > curve[-1].work.num_steps:

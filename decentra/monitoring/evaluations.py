@@ -11,16 +11,14 @@ from decentra.config import Manifest, RunKind
 from decentra.monitoring.metrics import format_metric
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.results import set_label
-from decentra.protocol.run_state import RunState
 from decentra.runs.losses import (
-    current_evaluations,
     divergence_warning,
     group_by_rows,
-    held_out_results,
     known_median,
     lacks_final_loss,
     newest_per_peer,
 )
+from decentra.runs.run_losses import RunLosses
 from decentra.runtime.units import format_truncated_list
 
 MAX_NAMED_PEERS = 6  # maximum number of peers listed in one sentence
@@ -63,20 +61,21 @@ def count_unit(manifest: Manifest) -> str:
 
 def summarise_evaluations(
     evaluations: Sequence[PeerEvaluation],
-    state: RunState,
+    losses: RunLosses,
     trainers: Iterable[str] = (),
 ) -> EvaluationSummary:
     """Summarises each peer's latest evaluation, ignoring stale ones.
 
     Args:
         evaluations: All recorded evaluations, in chronological order per peer.
-        state: The run's current state, used to identify stale evaluations.
+        losses: The reader of the run's losses.
         trainers: The names of the peers that have trained. The description lists any that have no
             held-out loss.
     """
+    state = losses.state
     newest = newest_per_peer(evaluations)
-    current = current_evaluations(newest, state)
-    results = held_out_results(newest, state)
+    current = losses.current(newest)
+    results = losses.held_out_results(newest)
     is_outdated = lacks_final_loss(newest, state)
 
     loss = _median(item.held_out_loss for item in results)
@@ -86,7 +85,7 @@ def summarise_evaluations(
     forgetting = _median(item.stats.forgetting for item in current)
     sentences = []
     if loss is not None:
-        loss_text = f"{loss:.3f} {loss_unit(state.manifest)}".strip()
+        loss_text = f"{loss:.3f} {loss_unit(losses.manifest)}".strip()
         if initial_loss is not None:
             loss_text += f", initially {initial_loss:.3f}"
         covered = [

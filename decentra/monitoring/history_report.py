@@ -28,6 +28,7 @@ from decentra.monitoring.history import (
 from decentra.monitoring.metrics import peer_labels, run_curves, to_csv
 from decentra.monitoring.plot import plot_curves
 from decentra.runs.reading.reader import History
+from decentra.runs.run_losses import read_losses
 from decentra.runtime.units import format_count
 
 MAX_LISTED_PEERS = 8
@@ -40,7 +41,9 @@ def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]
         csv_file.write_text(to_csv(history.evaluations))
     entries = [logged.entry for logged in without_undone_rounds(history.entries)]
     commits = commit_records(entries)
-    evaluation = summarise_evaluations(history.evaluations, history.state)
+    evaluation = summarise_evaluations(
+        history.evaluations, read_losses(history.manifest, history.state)
+    )
     return {
         "ok": True,
         "run": history.manifest.run_id(),
@@ -81,7 +84,9 @@ def describe_history(history: History, totals: Mapping[str, Any]) -> str:
 
     newest = {evaluation.peer: evaluation for evaluation in history.evaluations}
     lines += map(describe_evaluation, list(newest.values())[:MAX_LISTED_PEERS])
-    evaluation = summarise_evaluations(history.evaluations, history.state)
+    evaluation = summarise_evaluations(
+        history.evaluations, read_losses(history.manifest, history.state)
+    )
     lines += filter(None, [evaluation.description, evaluation.divergence])
     return "\n".join(lines)
 

@@ -42,7 +42,7 @@ class Leaderboard:
             await asyncio.sleep(POLL_S)
 
     async def _replay(self) -> None:
-        history = CreditHistory(self._service.manifest)
+        history = CreditHistory(self._service.rules)
         read = self._service.read_entries
         while batch := await read(history.state.number, ENTRIES_PER_BATCH, BYTES_PER_BATCH):
             start_s = time.thread_time()

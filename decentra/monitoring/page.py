@@ -28,7 +28,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from decentra.averaging.client import RunStatus
 from decentra.averaging.service import Service
+from decentra.config import Manifest
 from decentra.errors import PortTaken
 from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.monitoring.leaderboard import Leaderboard
@@ -42,7 +44,6 @@ from decentra.monitoring.page_data import (
 from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.run_state import RunState
 from decentra.runs.exporting.credit import Credit
 from decentra.runtime.event_loop import run_optional_task
@@ -84,6 +85,7 @@ class PageSource:
     """The callbacks that provide the page's content.
 
     Attributes:
+        manifest: The run's configuration.
         state: The run's state, which the host keeps up to date.
         get_status: Returns the run's status report.
         get_curves: Returns the run's curves.
@@ -92,6 +94,7 @@ class PageSource:
         get_host_invite: Returns the invite for the organiser's page.
     """
 
+    manifest: Manifest
     state: RunState
     get_status: Callable[[], RunReport]
     get_curves: Callable[[], RunCurves]
@@ -100,15 +103,20 @@ class PageSource:
     get_host_invite: Callable[[], str]
 
 
-def host_status(service: Service, evaluations: EvaluationLog, run_dir: Path | None) -> RunReport:
+def host_status(
+    manifest: Manifest, service: Service, evaluations: EvaluationLog, run_dir: Path | None
+) -> RunReport:
     """Returns the status of the hosted run. `run_dir` is used in suggested commands."""
     swarm, diagnostics = service.status()
     diagnostics = replace(diagnostics, evaluations=evaluations.newest())
-    return build_status(RunStatus(service.coordinator.state, swarm, diagnostics), run_dir=run_dir)
+    return build_status(
+        RunStatus(manifest, service.coordinator.state, swarm, diagnostics), run_dir=run_dir
+    )
 
 
 @asynccontextmanager
 async def serve_host_page(
+    manifest: Manifest,
     service: Service,
     evaluations: EvaluationLog,
     folder: Folder,
@@ -123,6 +131,7 @@ async def serve_host_page(
     """Serves the page of a hosted run. If no port is available, the run continues without it.
 
     Args:
+        manifest: The run's configuration.
         service: The run's coordinator, which provides the status.
         evaluations: The losses reported by the run's peers.
         folder: Stores the secrets, so that the URLs survive a restart.
@@ -141,8 +150,9 @@ async def serve_host_page(
     """
     leaderboard = Leaderboard(service)
     source = PageSource(
+        manifest=manifest,
         state=service.coordinator.state,
-        get_status=lambda: host_status(service, evaluations, run_dir),
+        get_status=lambda: host_status(manifest, service, evaluations, run_dir),
         get_curves=lambda: run_curves(evaluations.read()),
         get_credit=leaderboard.get_credit,
         get_public_invite=get_public_invite,
@@ -316,15 +326,21 @@ class _PageEndpoints:
     def _build_summary(self) -> str:
         source = self._source
         invite = source.get_public_invite()
-        summary = public_summary(source.state, source.get_status(), source.get_credit(), invite)
+        summary = public_summary(
+            source.manifest, source.state, source.get_status(), source.get_credit(), invite
+        )
         return json.dumps(summary)
 
     def _build_leaderboard(self) -> str:
         source = self._source
-        return json.dumps(list_contributors(source.state, source.get_status(), source.get_credit()))
+        return json.dumps(
+            list_contributors(
+                source.manifest, source.state, source.get_status(), source.get_credit()
+            )
+        )
 
     def _build_curves(self) -> str:
-        return json.dumps(page_curves(self._source.get_curves(), self._source.state.manifest))
+        return json.dumps(page_curves(self._source.get_curves(), self._source.manifest))
 
     def _build_metrics(self) -> str:
         return format_metrics(self._source.get_status())

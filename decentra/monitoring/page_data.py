@@ -11,6 +11,7 @@ from itertools import chain
 from typing import Any
 
 from decentra.config import Manifest, RunKind
+from decentra.config.formats import Feature
 from decentra.config.manifest import MODE_DESCRIPTIONS
 from decentra.errors import without_invites
 from decentra.monitoring.metrics import Curve, RunCurves, metric_names
@@ -27,7 +28,7 @@ from decentra.monitoring.summary import (
     describe_standing,
 )
 from decentra.protocol.run_state import RunState
-from decentra.runs.exporting.credit import FIRST_FORMAT_WITH_CREDIT, Credit, rank_contributors
+from decentra.runs.exporting.credit import Credit, rank_contributors
 from decentra.runs.result import ResultReport, format_legend, result_table
 from decentra.runtime.units import format_truncated_list
 
@@ -58,18 +59,18 @@ _DETAILED_PEER_KEYS = (
 
 
 def public_summary(
-    state: RunState, status: RunReport, credit: Credit, invite: str
+    manifest: Manifest, state: RunState, status: RunReport, credit: Credit, invite: str
 ) -> dict[str, Any]:
     """Returns what every visitor sees.
 
     Args:
+        manifest: The run's configuration.
         state: The run's state.
         status: Its status report.
         credit: The contributors' tokens in the newest weights.
         invite: The invite that everyone may see, or "".
     """
-    manifest = state.manifest
-    leaderboard = list_contributors(state, status, credit)
+    leaderboard = list_contributors(manifest, state, status, credit)
     phase, note = _describe_phase(state, status)
     return {
         "name": status["name"],
@@ -84,16 +85,18 @@ def public_summary(
         "loss_unit": status["loss_unit"],
         "count_unit": status["count_unit"],
         "num_rounds": status["num_rounds"],
-        "num_tokens": sum(credit.values()) if _has_credit(manifest) else status["num_tokens"],
+        "num_tokens": sum(credit.values())
+        if manifest.has(Feature.CREDIT)
+        else status["num_tokens"],
         "num_online": len(_live_trainers(status)),
         "num_contributors": len(leaderboard),
         "leaders": leaderboard[:NUM_LEADERS],
         "marks": _list_marks(state),
         "result": status["result"] and _public_result(status["result"], state),
-        "about": describe_run(state),
+        "about": describe_run(manifest, state),
         "needs": describe_needs(manifest),
         "join": {
-            "command": format_command(state, invite),
+            "command": format_command(manifest, state, invite),
             "has_invite": bool(invite),
             "is_over": state.is_stopping,
             "is_closed": state.is_admission_closed,
@@ -105,11 +108,13 @@ def public_summary(
     }
 
 
-def list_contributors(state: RunState, status: RunReport, credit: Credit) -> list[dict[str, Any]]:
+def list_contributors(
+    manifest: Manifest, state: RunState, status: RunReport, credit: Credit
+) -> list[dict[str, Any]]:
     """Returns the rows of the leaderboard. A guest is listed once it has accepted tokens."""
     online = {peer["name"]: peer["verdict"] for peer in _live_trainers(status)}
     newcomers = {name: 0 for name, verdict in online.items() if verdict is None}
-    has_credit = _has_credit(state.manifest)
+    has_credit = manifest.has(Feature.CREDIT)
     ranked = rank_contributors(state, newcomers | credit)
     return [
         {
@@ -120,10 +125,6 @@ def list_contributors(state: RunState, status: RunReport, credit: Credit) -> lis
         }
         for rank, (name, num_tokens) in enumerate(ranked, start=1)
     ]
-
-
-def _has_credit(manifest: Manifest) -> bool:
-    return manifest.format >= FIRST_FORMAT_WITH_CREDIT
 
 
 def _live_trainers(status: RunReport) -> list[PeerReport]:

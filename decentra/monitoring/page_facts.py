@@ -12,9 +12,8 @@ from decentra.runtime.units import format_bytes, format_count, format_gib, plura
 Facts = list[tuple[str, str]]  # titles and texts
 
 
-def describe_run(state: RunState) -> Facts:
+def describe_run(manifest: Manifest, state: RunState) -> Facts:
     """Returns the run's task, model, data, budget, licence and organiser, as far as it has them."""
-    manifest = state.manifest
     task = describe_task(manifest, _without_revision(base_model_name(manifest)))
     budget = describe_limits(state.stage.spec.stop) if manifest.stop.has_budget else ""
     if manifest.stop.epochs is not None:
@@ -24,7 +23,7 @@ def describe_run(state: RunState) -> Facts:
     facts = {
         "Task": task[0].upper() + task[1:],
         "Model": _describe_model(manifest),
-        "Data": _describe_data(state),
+        "Data": _describe_data(manifest, state),
         "Budget": budget,
         "Licence": manifest.chosen_licence or "",
         "Organiser": without_invites(manifest.organiser),
@@ -48,13 +47,13 @@ def _describe_model(manifest: Manifest) -> str:
     return text
 
 
-def _describe_data(state: RunState) -> str:
+def _describe_data(manifest: Manifest, state: RunState) -> str:
     dataset = state.dataset
     if dataset is None:
         return "Each peer's own"
     source = dataset.source if dataset.is_url else _without_revision(dataset.source)
     name = f"{source} ({dataset.config})" if dataset.config else source
-    alternative = ", or each peer's own" if state.manifest.allow_own_data else ""
+    alternative = ", or each peer's own" if manifest.allow_own_data else ""
     return f"{name}, {dataset.num_rows:,} rows{alternative}"
 
 
@@ -79,12 +78,12 @@ def describe_needs(manifest: Manifest) -> Facts:
     ]
 
 
-def format_command(state: RunState, invite: str) -> str:
+def format_command(manifest: Manifest, state: RunState, invite: str) -> str:
     """Returns the code that joins the run, or that downloads the model once the run is over."""
     invite = invite or "INVITE"
     if state.is_stopping:
         return f"decentra pull {invite} my-model"
-    if state.manifest.kind is RunKind.CUSTOM:
+    if manifest.kind is RunKind.CUSTOM:
         return f'with decentra.Swarm("{invite}", model, optimizer):'
     data = " --data YOUR_DATA" if state.dataset is None else ""
     return f"decentra join {invite} --name YOUR_NAME{data}"

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, replace
 
+from decentra.averaging.client import RunStatus
 from decentra.deltas.verdicts import Verdict
 from decentra.ids import PeerId
 from decentra.monitoring.report import PeerReport
 from decentra.protocol import log
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation, TimeSpent, Work
 from decentra.protocol.messages import NO_PEER, PeerView, Role
 from decentra.protocol.run_state import RunState
@@ -39,7 +39,7 @@ def _shown_peers(run: RunStatus) -> list[PeerView]:
             peers.append(
                 PeerView(member.peer, name, member.role, is_live=False, experts=member.experts)
             )
-    if run.state.manifest.is_sync:  # only the host reduces
+    if run.manifest.is_sync:  # only the host reduces
         peers = [replace(peer, is_trusted=peer.peer == run.state.host) for peer in peers]
     return sorted(peers, key=lambda peer: (peer.role, peer.name))
 
@@ -65,7 +65,7 @@ def report_peers(run: RunStatus, coverage: Mapping[str, float]) -> list[PeerRepo
     clipped = dict(run.diagnostics.clipped)
     evaluations = {evaluation.peer: evaluation for evaluation in run.diagnostics.evaluations}
     merged_tokens = {member.peer: member.num_tokens for member in run.state.members.values()}
-    unenrolled = 0.0 if run.state.manifest.is_sync else None
+    unenrolled = 0.0 if run.manifest.is_sync else None
     return [
         _peer_report(
             peer,

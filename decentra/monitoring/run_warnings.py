@@ -22,10 +22,9 @@ MIN_JUDGED_ROWS = 100  # minimum denominator of that fraction, to avoid warnings
 OFTEN_CLIPPED_FRACTION = 0.5  # warn if this fraction of a peer's recent deltas was clipped
 
 
-def short_run_warning(state: RunState) -> str:
+def short_run_warning(manifest: Manifest, state: RunState) -> str:
     """Returns a warning if the first stage of a pretraining run will have few rounds, or ""."""
-    manifest = state.manifest
-    is_planned = manifest.has_stages and manifest.is_pretraining and not state.staged
+    is_planned = state.rules.stages.can_change and manifest.is_pretraining and not state.staged
     if not (is_planned and state.progress and state.num_rounds) or state.is_stopping:
         return ""
     num_rounds = round(state.num_rounds / state.progress)

@@ -1,12 +1,11 @@
 """Builds the status report of a run from its state. This module performs no I/O."""
 
-import itertools
 import re
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from statistics import median, median_low
 
+from decentra.averaging.client import RunStatus
 from decentra.config import Manifest
 from decentra.ids import ModuleId, PeerId, get_experts, get_fragment_module, is_trained, short
 from decentra.monitoring.evaluations import count_unit, loss_unit, summarise_evaluations
@@ -29,9 +28,8 @@ from decentra.monitoring.run_warnings import (
     skipped_rows_warning,
 )
 from decentra.monitoring.summary import describe_traffic, headline
-from decentra.protocol import fragment_progress, results
+from decentra.protocol import fragment_progress
 from decentra.protocol.clipping_notices import clipping_notices
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import PeerView, Role, Share, SwarmView
 from decentra.protocol.run_state import RunState
@@ -41,8 +39,8 @@ from decentra.runs.coverage import (
     report_coverage,
     with_folder,
 )
-from decentra.runs.losses import no_gain_warning
 from decentra.runs.result import report_chosen_result
+from decentra.runs.run_losses import RunLosses, read_losses
 
 
 def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
@@ -55,13 +53,14 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     state = run.state
     swarm = run.swarm
     diagnostics = run.diagnostics
-    manifest = state.manifest
+    manifest = run.manifest
+    run_losses = read_losses(manifest, state)
     states = list(state.fragment_states.values())
     shares = state.shares()
     names = {peer.peer: peer.name or peer.peer for peer in swarm.peers}
     coverage = report_coverage(state)
     warnings = [*clipping_notices(state).values(), *coverage["coverage_warnings"]]
-    warnings += long_rounds_warning(state)
+    warnings += long_rounds_warning(manifest, state)
     if state.is_over and coverage["unfinished"]:
         warnings.append(f"{coverage['unfinished']} To continue:\n    decentra resume RUN_DIR")
     peers = report_peers(run, coverage["coverage"])
@@ -72,9 +71,9 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     trainers = [peer for peer in trainers if not state.is_guest(peer.peer)]
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
     have_trained = [peer["name"] for peer in members if peer["num_steps"]]
-    evaluation = summarise_evaluations(diagnostics.evaluations, state, have_trained)
-    no_gain = no_gain_warning(diagnostics.evaluations, state, state.num_rounds)
-    result = report_chosen_result(state)
+    evaluation = summarise_evaluations(diagnostics.evaluations, run_losses, have_trained)
+    no_gain = run_losses.no_gain_warning(diagnostics.evaluations, state.num_rounds)
+    result = report_chosen_result(manifest, state)
     experts = _trainable_experts(manifest, states)
     has_fixed_shares = manifest.placement.has_fixed_shares
     # Peers that left long ago are not listed, so the log may record more tokens than their sum.
@@ -117,7 +116,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         forgetting=evaluation.forgetting,
         loss_unit=loss_unit(manifest),
         count_unit=count_unit(manifest),
-        evaluation=evaluation.description or _describe_next_evaluation(trainers, state),
+        evaluation=evaluation.description or _describe_next_evaluation(trainers, run_losses),
         divergence=evaluation.divergence,
         no_improvement=result["warning"] if result else no_gain,
         result=result,
@@ -132,7 +131,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         left_out_warning=skipped_rows_warning(members),
         own_data_warning=describe_own_data(members, manifest),
         round_length="" if swarm.is_stopping else describe_round_length(live_members, manifest),
-        few_rounds=with_folder(short_run_warning(state), run_dir),
+        few_rounds=with_folder(short_run_warning(manifest, state), run_dir),
         stages=_stage_reports(state),
         kept_rounds=sorted(
             state.milestones & {checkpoint.point.round for checkpoint in diagnostics.checkpoints}
@@ -153,7 +152,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
 
 
 def _stage_reports(state: RunState) -> list[StageReport]:
-    if not state.manifest.has_stages:
+    if not state.rules.stages.can_change:
         return []
     reports = []
     for stage, used in zip(state.stages, compute_usage(state.stages, state.counts), strict=True):
@@ -170,14 +169,9 @@ def _stage_reports(state: RunState) -> list[StageReport]:
     return reports
 
 
-def _describe_next_evaluation(trainers: Sequence[PeerView], state: RunState) -> str:
-    if state.is_over or all(peer.counters.initial_held_out_loss is None for peer in trainers):
-        return ""
-    if not state.manifest.is_sync:
-        return "The held-out loss will be available after the next round."
-    upcoming_rounds = itertools.count(max(1, state.num_rounds))
-    number = next(filter(partial(results.is_validated, state.manifest), upcoming_rounds))
-    return f"The held-out loss will be available after round {number}."
+def _describe_next_evaluation(trainers: Sequence[PeerView], losses: RunLosses) -> str:
+    have_evaluated = any(peer.counters.initial_held_out_loss is not None for peer in trainers)
+    return losses.describe_next_evaluation() if have_evaluated and not losses.state.is_over else ""
 
 
 def _module_reports(

@@ -10,10 +10,11 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 
+from decentra.averaging.client import RunStatus
 from decentra.errors import ConfigError, DecentraError, Unreachable
 from decentra.monitoring.status import build_status
 from decentra.protocol.auth.invite import Invite
-from decentra.protocol.coordination.views import RunStatus, make_view
+from decentra.protocol.coordination.views import make_view
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.runs.reading.folder_reader import open_run_folder, read_run_state
 from decentra.runs.reading.reader import HostReader
@@ -134,4 +135,4 @@ class _FolderPoller:
             evaluations = tuple(await reader.evaluations() or ())
         swarm = replace(make_view(status.state), peers=status.swarm.peers)
         diagnostics = replace(status.diagnostics, evaluations=evaluations)
-        return EndedRun(RunStatus(status.state, swarm, diagnostics), evaluations)
+        return EndedRun(RunStatus(status.manifest, status.state, swarm, diagnostics), evaluations)

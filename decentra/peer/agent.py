@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from decentra.config import Manifest
+from decentra.config.rules import Rules
 from decentra.deltas.fragments.layout import Layout
 from decentra.errors import DecentraError, IntegrityError, TrainingError, Unreachable
 from decentra.gossip.exchange import CheckCaller, Exchange, StreamServer
@@ -23,6 +23,7 @@ from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.disk_monitor import DiskMonitor
 from decentra.peer.guest_notices import GuestNotices
+from decentra.peer.modes import ASYNC_CLASSES, SYNC_CLASSES, PeerClasses
 from decentra.peer.network.audit import Auditor
 from decentra.peer.network.heartbeat import HeartbeatSender
 from decentra.peer.network.links import Links, Traffic
@@ -31,21 +32,14 @@ from decentra.peer.network.neighbours import Neighbours
 from decentra.peer.network.routes import RouteMonitor
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.progress import FragmentProgress, ProgressReporter
-from decentra.peer.reducing.async_queues import AsyncDeltaQueues
-from decentra.peer.reducing.delta_queues import DeltaQueues
 from decentra.peer.reducing.reducer import Reducer
-from decentra.peer.reducing.sync_queues import SyncDeltaQueues
 from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.request_handler import RequestHandler
-from decentra.peer.sending.delta_pusher import DeltaPusher
-from decentra.peer.sending.delta_sender import DeltaSender
 from decentra.peer.sending.sender import Sender
 from decentra.peer.sending.shard_reporter import report_shards
-from decentra.peer.sending.slice_sender import SliceSender
 from decentra.peer.share_notices import ShareNotices
 from decentra.peer.tasks import loop_time, report_failure, run_steps
 from decentra.peer.view import RunView
-from decentra.peer.weights.replica import Replica
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.peer.weights.weight_table import WeightTable
 from decentra.protocol import log, results, timing
@@ -71,7 +65,7 @@ class Agent:
     """A peer of a run. `run` participates until the run ends or `leave` is called.
 
     Args:
-        manifest: The run's immutable configuration.
+        rules: The rules of the run.
         layout: The model's fragments.
         hello: The handshake message that describes this peer. The current log position is added on
             each connect.
@@ -98,7 +92,7 @@ class Agent:
 
     def __init__(
         self,
-        manifest: Manifest,
+        rules: Rules,
         layout: Layout,
         hello: Hello,
         deps: Dependencies,
@@ -111,7 +105,8 @@ class Agent:
         was_admitted: bool = False,
         routes: RouteMonitor | None = None,
     ) -> None:
-        self.manifest = manifest
+        classes = SYNC_CLASSES if rules.is_sync else ASYNC_CLASSES
+        self._rules = rules
         self.hello = hello
         self.deps = deps
         self.leave_reason = ""
@@ -122,11 +117,11 @@ class Agent:
         self._num_clipped_in_a_row = 0
         self._ended_subjects: set[str] = set()
         self._disk_monitor = DiskMonitor(deps)
-        self._share_notices = ShareNotices(manifest, hello)
+        self._share_notices = ShareNotices(rules.experts, hello)
         self._guest_notices = GuestNotices(hello.peer)
 
-        self.view = RunView(hello.peer, SignedLog(manifest, trust), is_host)
-        auditor = Auditor(self.view, deps.audit_log, deps.events)
+        self.view = RunView(hello.peer, SignedLog(rules, trust), is_host)
+        auditor = Auditor(self.view, trust.run_id, deps.audit_log, deps.events)
         self.session = ServiceSession(
             self.view, deps.service, deps.events, auditor, was_admitted=was_admitted
         )
@@ -139,12 +134,14 @@ class Agent:
         weights = WeightTable(layout, deps, is_storage_peer=trainer is None)
         self.trainer_sync: TrainerSync | None = None
         if trainer is not None:
-            self.trainer_sync = TrainerSync(trainer, manifest, weights, deps)
-        self.replica = Replica(self.session, weights, self.links, deps, self.trainer_sync)
+            self.trainer_sync = TrainerSync(trainer, rules.codecs, weights, deps)
+        self.replica = classes.replica(self.session, weights, self.links, deps, self.trainer_sync)
 
-        self.delta_queues = self._build_delta_queues()
+        self.delta_queues = classes.delta_queues(self.session, deps)
         self._checker = UpdateChecker(self.session, self.replica, deps)
         self._reducer = Reducer(
+            rules=rules.aggregation,
+            codecs=rules.codecs,
             view=self.view,
             replica=self.replica,
             delta_queues=self.delta_queues,
@@ -152,7 +149,7 @@ class Agent:
             links=self.links,
             deps=deps,
         )
-        self.sender = self._build_sender()
+        self.sender = self._build_sender(classes)
         self._progress = ProgressReporter(self._current_work, deps.events)
         self.heartbeats = HeartbeatSender(
             session=self.session,
@@ -175,27 +172,22 @@ class Agent:
             auditor=auditor,
             describe_self=partial(self.heartbeats.describe, hello),
         )
-        max_peers = self.manifest.admission.max_peers
+        max_peers = rules.admission.max_peers
         self._stream_server = StreamServer(self.handler, LoopTime(deps.cpu_s), max_peers)
 
-    def _build_delta_queues(self) -> DeltaQueues:
-        if self.manifest.is_sync:
-            return SyncDeltaQueues(self.session, self.deps)
-        return AsyncDeltaQueues(self.view)
-
-    def _build_sender(self) -> Sender | None:
+    def _build_sender(self, classes: PeerClasses) -> Sender | None:
         if self.trainer_sync is None:
             return None
         events = self.deps.events
-        sender_class = SliceSender if self.manifest.is_sync else DeltaSender
-        return sender_class(
+        return classes.sender(
             process=self.hello.process,
             session=self.session,
             replica=self.replica,
             trainer_sync=self.trainer_sync,
-            pusher=DeltaPusher(
+            pusher=classes.pusher(
                 self.session, self.trainer_sync, self.links, self.delta_queues, events
             ),
+            guard=classes.guard(self.session, self.trainer_sync, events),
             deps=self.deps,
         )
 
@@ -300,7 +292,7 @@ class Agent:
             run_steps("reduce", reduce, self._reducer.wakeup, events),
             self.session.run(self._make_hello, self._dispatch),
             self._gossip.run(self._on_neighbour_entries),
-            self.heartbeats.send_periodically(self.manifest.rounds.heartbeat_s),
+            self.heartbeats.send_periodically(self._rules.timeouts.heartbeat_s),
             self._disk_monitor.run(),
             self._progress.run(),
             self._sweep_periodically(),
@@ -310,7 +302,7 @@ class Agent:
             offer = self._disk_monitor.watching(partial(self.sender.step, group))
             tasks.append(run_steps("offer", offer, self.sender.wakeup, events))
             tasks.append(self._leave_when_done(self.sender))
-            if self.manifest.dataset is not None:
+            if self._rules.stages.first.dataset is not None:
                 tasks.append(report_shards(trainer, self.session))
         return tasks
 

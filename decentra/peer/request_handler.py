@@ -227,15 +227,15 @@ class RequestHandler:
         """Raises `RejectedPayload` for a duplicate or unknown fragment, or an oversized packet."""
         if len({header.fragment for header in headers}) < len(headers):
             raise RejectedPayload("malformed", "the request contains duplicate fragments")
-        manifest = self.view.state.manifest
+        rules = self.view.state.rules.codecs
         for header in headers:
             if header.fragment not in self.view.state.fragment_states:
                 raise RejectedPayload("malformed", f"unknown fragment {header.fragment}")
             layout = self.replica.weights.layout[header.fragment]
             highest_precision_codec = EXACT_CODEC if layout.module in BUFFER_MODULES else FINE_CODEC
             codecs = {
-                manifest.get_codec(layout.module),
-                manifest.codec.updates or highest_precision_codec,
+                rules.for_module(layout.module),
+                rules.updates or highest_precision_codec,
                 highest_precision_codec,
             }
             max_bytes = max(max_packet_bytes(layout, codec) for codec in codecs)

@@ -6,7 +6,7 @@ called its share. Shares may overlap. This module performs no I/O.
 
 from collections.abc import Sequence
 
-from decentra.config import Manifest
+from decentra.config.rules import ExpertRules
 from decentra.ids import PeerId, name_experts
 from decentra.protocol import placement
 from decentra.protocol.messages import Hello, Share
@@ -21,10 +21,10 @@ class ShareNotices:
     offline still reports new overlaps after it reconnects.
     """
 
-    def __init__(self, manifest: Manifest, hello: Hello) -> None:
-        self._groups = manifest.expert_groups()
+    def __init__(self, rules: ExpertRules, hello: Hello) -> None:
+        self._groups = rules.groups
         self._hello = hello
-        self._all_overlap = manifest.experts_per_peer == manifest.model.num_experts
+        self._all_overlap = rules.share_size() == rules.num_experts
         self.experts: tuple[int, ...] = ()  # empty until this peer is assigned its experts
         self._overlaps: dict[PeerId, set[int]] = {}
 

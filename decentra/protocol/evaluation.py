@@ -30,11 +30,6 @@ from decentra.protocol.loss_trend import LossRise
 # latest training step. A metric of an earlier set has the set's name as a suffix, after a slash.
 EVALUATED_METRICS = ("held_out_loss", "initial_held_out_loss", "forgetting")
 NO_WEIGHTS = Digest("")
-FIRST_FORMAT_WITH_EARLIER_SETS = 14
-# Releases of format 14 ignore the fields that identify the evaluated weights and rows.
-FIRST_FORMAT_WITH_FINAL_LOSSES = 14
-# Before it, a peer of an asynchronous run may report its first loss as the initial one.
-FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES = 15
 
 
 @dataclass(frozen=True, slots=True)

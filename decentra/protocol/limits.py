@@ -19,7 +19,8 @@ import math
 from collections.abc import Collection, Iterable, Sequence
 from statistics import median_low
 
-from decentra.config import Manifest
+from decentra.config.rules import LimitRules
+from decentra.config.stages import StageSpec
 from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
 from decentra.ids import get_experts, get_fragment_module
 from decentra.protocol.log import FragmentState
@@ -29,42 +30,44 @@ NUM_AVERAGED = 8  # inverse EMA weight; the threshold grows by at most 37.5% per
 EXPERT_SPREAD = 2.0  # an expert's limit is at most this multiple of the other experts' median
 MIN_SENDERS_TO_OUTVOTE = 3  # the minimum number of senders for outlier detection
 MIN_RMS = 1e-12
-# Muon's step relative to Adam's at the same learning rate. Only experts use nothing but Muon.
-MUON_STEP_FRACTION = 1 / 3
 
 # The token cap is at least min(FREE_TOKENS, FREE_FRACTION_OF_RUN * stop.tokens).
 FREE_TOKENS = 1 << 20
 FREE_FRACTION_OF_RUN = 1 / 8
 
 
-def first_limit(manifest: Manifest, *, is_expert: bool = False) -> Magnitude | None:
+def first_limit(
+    rules: LimitRules, stage: StageSpec, *, is_expert: bool = False
+) -> Magnitude | None:
     """Returns the limit on a fragment's first update, or None if peers use custom optimizers.
 
     Adam changes a weight by about the learning rate per step. The RMS limit assumes that the
     fragment as a whole follows a random walk. The peak limit allows a single tensor to move in the
     same direction at every step.
     """
-    learning_rate = manifest.inner_lr
+    learning_rate = stage.peak_lr
     if not learning_rate:
         return None
-    if is_expert and manifest.inner.optimizer == "muon":
-        learning_rate *= MUON_STEP_FRACTION
-    num_steps = manifest.rounds.inner_steps
-    rms = HEADROOM * learning_rate * math.sqrt(num_steps)
-    peak = 2 * HEADROOM * learning_rate * num_steps
+    if is_expert:
+        learning_rate *= rules.expert_step_fraction
+    rms = HEADROOM * learning_rate * math.sqrt(rules.num_steps)
+    peak = 2 * HEADROOM * learning_rate * rules.num_steps
     return Magnitude(_rounded(rms), _rounded(peak))
 
 
-def get_limit(manifest: Manifest, fragment_state: FragmentState) -> Magnitude | None:
+def get_limit(
+    rules: LimitRules | None, stage: StageSpec, fragment_state: FragmentState
+) -> Magnitude | None:
     """Returns the limit on the fragment's next update, or None if there is no limit."""
-    if not manifest.outer.clipping or manifest.is_sync:  # synchronous runs clip each delta instead
+    if rules is None:
         return None
     is_expert = bool(_get_experts(fragment_state))
-    return fragment_state.limit or first_limit(manifest, is_expert=is_expert)
+    return fragment_state.limit or first_limit(rules, stage, is_expert=is_expert)
 
 
 def next_limit(
-    manifest: Manifest,
+    rules: LimitRules | None,
+    stage: StageSpec,
     fragment_state: FragmentState,
     update: Magnitude,
     others: Sequence[Magnitude] = (),
@@ -72,14 +75,15 @@ def next_limit(
     """Returns the limit that applies after the given update has been committed.
 
     Args:
-        manifest: The run's configuration.
+        rules: The rules of the limit, or None if the run has no limit.
+        stage: The current stage, which has the learning rate.
         fragment_state: The state of the fragment before the update.
         update: The norm of the update.
         others: The limits of other peers' experts, from `other_expert_limits`. They cap the
             result.
     """
-    limit = get_limit(manifest, fragment_state)
-    if not manifest.outer.clipping or manifest.is_sync or not update.rms:
+    limit = get_limit(rules, stage, fragment_state)
+    if rules is None or not update.rms:
         return limit
     rms = HEADROOM * update.rms
     peak = HEADROOM * update.peak
@@ -87,7 +91,7 @@ def next_limit(
         rms = limit.rms + (rms - limit.rms) / NUM_AVERAGED
         peak = limit.peak + (peak - limit.peak) / NUM_AVERAGED
     if others:
-        floor = first_limit(manifest, is_expert=True) or Magnitude()
+        floor = first_limit(rules, stage, is_expert=True) or Magnitude()
         max_rms = EXPERT_SPREAD * median_low(other.rms for other in others)
         max_peak = EXPERT_SPREAD * median_low(other.peak for other in others)
         rms = min(rms, max(floor.rms, max_rms))
@@ -135,13 +139,13 @@ def _rounded(length: float) -> float:
     return float(f"{clamped:.3g}")
 
 
-def max_tokens(manifest: Manifest, fragment_state: FragmentState) -> int:
+def max_tokens(stage: StageSpec, fragment_state: FragmentState) -> int:
     """Returns the cap on the token count that one delta may report for this fragment.
 
     Without the cap, a single inflated count could reach `stop.tokens` and end the run.
     """
     free_tokens = FREE_TOKENS
-    if manifest.stop.tokens is not None:
-        free_tokens = min(free_tokens, math.ceil(FREE_FRACTION_OF_RUN * manifest.stop.tokens))
+    if stage.stop.tokens is not None:
+        free_tokens = min(free_tokens, math.ceil(FREE_FRACTION_OF_RUN * stage.stop.tokens))
     mean_tokens = fragment_state.num_tokens // max(1, fragment_state.num_updates)
     return max(free_tokens, int(HEADROOM * mean_tokens))

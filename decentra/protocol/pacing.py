@@ -4,7 +4,7 @@ If slow and fast trainers sent deltas equally often, the slow trainers' deltas w
 and get little weight in the average. The fastest trainers therefore set the *pace*, and a trainer
 below half of that speed is classified as *slow*. Rounds do not wait for slow trainers. They send
 less often, so that all deltas cover a similar number of tokens. See also
-`Manifest.discounts_stale_deltas`.
+`AggregationRules.discounts_stale_deltas`.
 
 Speeds are self-reported. The pace is the median speed of the three fastest trainers, so one false
 report cannot raise it above the speed of an honest trainer. Two colluding trainers can raise it,
@@ -17,8 +17,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from statistics import median_low
 
-from decentra.config.sections import RoundSpec
-from decentra.config.sft import MEASURED_ROUND_STEPS
+from decentra.config.rules import PacingRules
 from decentra.ids import PeerId
 from decentra.protocol.bounds import clamp_count
 from decentra.protocol.messages import Counters, Plan, SlowTrainers
@@ -30,7 +29,7 @@ SLOW_FRACTION = 0.5  # A trainer below this fraction of the pace is slow.
 # Much larger values increase staleness and the loss.
 DELTA_FRACTION = 0.6
 # A slow trainer sends a delta after at most this many steps, regardless of what other peers report.
-MAX_WITHHELD_STEPS = MEASURED_ROUND_STEPS[-1]
+MAX_WITHHELD_STEPS = 100  # Longer rounds have not been measured.
 
 
 def find_slow_trainers(
@@ -114,7 +113,7 @@ def has_speed_changed(before: Counters, after: Counters) -> bool:
 
 
 def is_delta_due(
-    plan: Plan, rounds: RoundSpec, trainer: PeerId, *, num_steps: int, num_tokens: int
+    plan: Plan, rules: PacingRules, trainer: PeerId, *, num_steps: int, num_tokens: int
 ) -> bool:
     """Returns whether a trainer that is still training should send a delta now.
 
@@ -122,12 +121,12 @@ def is_delta_due(
 
     Args:
         plan: The host's current schedule.
-        rounds: The run's settings.
+        rules: The run's rules.
         trainer: The trainer's id.
         num_steps: The number of local steps since the trainer's previous delta.
         num_tokens: The tokens of these steps.
     """
-    if num_steps < rounds.inner_steps:
+    if num_steps < rules.inner_steps:
         return False
     if trainer in plan.slow.trainers:
         return num_tokens >= plan.slow.delta_tokens or num_steps >= MAX_WITHHELD_STEPS

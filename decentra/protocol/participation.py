@@ -18,13 +18,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean, median_high
 
-from decentra.config import OuterSpec
+from decentra.config.rules import AggregationRules
 from decentra.ids import FragmentId, PeerId, get_fragment_module, is_trained
 from decentra.protocol import log, names
 from decentra.protocol.messages import DataSize, Role
 from decentra.protocol.run_state import RunState
-
-FIRST_FORMAT_WITH_INVITE_EXPIRY = 14
 
 
 def is_ineligible(state: RunState, participant: log.Participant) -> bool:
@@ -61,9 +59,9 @@ def with_invitee(state: RunState, invitee: log.Participant) -> log.Participant |
     A new invite for a name that has not joined replaces the earlier one, unless the run still
     waits for the earlier one and that expires later.
     """
-    if not state.manifest.is_sync or is_ineligible(state, invitee):
+    if is_ineligible(state, invitee):
         return None
-    if state.manifest.format < FIRST_FORMAT_WITH_INVITE_EXPIRY:
+    if not state.rules.slices.expires_invitees:
         invitee = replace(invitee, expires_at_s=0)
     member = state.find_member(invitee.name)
     by_name = {
@@ -129,15 +127,15 @@ def counted_fractions(state: RunState) -> dict[str, float]:
     for participant in state.participants.values():
         if participant.data_size is not None and not is_ineligible(state, participant):
             steps[participant.name] = max(1, participant.data_size.num_steps)
-    fractions = capped_step_fractions(state.manifest.outer, steps)
+    fractions = capped_step_fractions(state.rules.aggregation, steps)
     return fractions | dict.fromkeys(state.allowed.intersection(steps), 1.0)
 
 
-def capped_step_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[str, float]:
+def capped_step_fractions(rules: AggregationRules, steps: Mapping[str, int]) -> dict[str, float]:
     """Returns capped steps divided by declared steps, by name, ignoring clipping exemptions."""
-    if not outer.clipping:
+    if not rules.clips_deltas:
         return dict.fromkeys(steps, 1.0)
-    max_steps = outer.max_weight * median_high(steps.values() or [0])
+    max_steps = rules.max_weight * median_high(steps.values() or [0])
     return {name: min(1.0, max_steps / num_steps) for name, num_steps in steps.items()}
 
 
@@ -155,7 +153,7 @@ def merged_fractions(state: RunState, name: str) -> list[float | None]:
     dataset size in the same budget.
     """
     index = list(state.participants).index(name)
-    num_rounds = state.manifest.stop.num_sync_rounds
+    num_rounds = state.rules.slices.num_rounds
     fractions = list(kept_fractions(state, name))
     sizes = [_value_for_round(closed.sizes, index) or 1 for closed in state.closed_rounds]
     for first in range(0, len(sizes), num_rounds):
@@ -176,9 +174,7 @@ def num_missed_steps(state: RunState, name: str, size: DataSize) -> int:
     """Returns the number of steps that a participant missed, including before it joined."""
     slices = enumerate(merged_fractions(state, name), start=1)
     missed = [number for number, merged_fraction in slices if merged_fraction is None]
-    return sum(
-        len(size.steps_in_round(number, state.manifest.stop.num_sync_rounds)) for number in missed
-    )
+    return sum(len(size.steps_in_round(number, state.rules.slices.num_rounds)) for number in missed)
 
 
 def expected_rounds(state: RunState, name: str, num_rounds: int | None = None) -> range:
@@ -189,15 +185,13 @@ def expected_rounds(state: RunState, name: str, num_rounds: int | None = None) -
     """
     index = list(state.participants).index(name)
     num_rounds_before_join = sum(index >= len(closed.kept) for closed in state.closed_rounds)
-    first = (
-        num_rounds_before_join - num_rounds_before_join % state.manifest.stop.num_sync_rounds + 1
-    )
+    first = num_rounds_before_join - num_rounds_before_join % state.rules.slices.num_rounds + 1
     return range(first, len(state.closed_rounds[:num_rounds]) + 1)
 
 
 def coverage(state: RunState, name: str, num_rounds: int | None = None) -> float:
     """Returns the merged fraction of a participant's steps, over its `expected_rounds`."""
-    num_sync_rounds = state.manifest.stop.num_sync_rounds
+    num_sync_rounds = state.rules.slices.num_rounds
     size = state.participants[name].data_size or DataSize(0, num_sync_rounds)
     slices = merged_fractions(state, name)
     rounds = expected_rounds(state, name, num_rounds)

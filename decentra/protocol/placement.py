@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 
-from decentra.config import Manifest
+from decentra.config.rules import Rules
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
 
@@ -164,14 +164,14 @@ def adopt(
     return changes
 
 
-def num_needed_members(manifest: Manifest) -> int | None:
+def num_needed_members(rules: Rules) -> int | None:
     """Returns the members that a run needs to judge its guests, or None if it does not judge them.
 
     The judge needs two members, and every expert needs one.
     """
-    if not manifest.outer.judges_guests:
+    if not rules.aggregation.judges_guests:
         return None
-    return max(2, math.ceil(manifest.model.num_experts / manifest.experts_per_peer))
+    return max(2, math.ceil(rules.experts.num_experts / rules.experts.share_size()))
 
 
 def can_hold(num_experts: int, max_held_experts: int | None) -> bool:

@@ -20,9 +20,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from decentra.config import Manifest
+from decentra.config.rules import SliceRules
 from decentra.protocol import log, participation
-from decentra.protocol.evaluation import FIRST_FORMAT_WITH_EARLIER_SETS
 from decentra.protocol.messages import Counters
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
@@ -40,28 +39,28 @@ ROUNDING = 0.005  # relative tolerance for comparing losses; allows for 16-bit r
 Losses = Mapping[int, float]  # one peer's held-out losses, by round
 
 
-def num_validations(manifest: Manifest) -> int:
+def num_validations(rules: SliceRules) -> int:
     """Returns the number of validations in the configured rounds, including the final one."""
-    num_epochs = math.ceil(manifest.stop.epochs or 1)
+    num_epochs = math.ceil(rules.epochs or 1)
     return min(max(num_epochs, MIN_VALIDATIONS), MAX_VALIDATIONS)
 
 
-def is_validated(manifest: Manifest, number: int) -> bool:
+def is_validated(rules: SliceRules, number: int) -> bool:
     """Returns whether this round is scheduled for validation.
 
     If a run is stopped early, its last round is validated as well.
     """
-    num_rounds = manifest.stop.num_sync_rounds
-    count = num_validations(manifest)
+    num_rounds = rules.num_rounds
+    count = num_validations(rules)
     return number % num_rounds in {round(index * num_rounds / count) for index in range(count)}
 
 
 def accepts_score(state: RunState, number: int) -> bool:
     """Returns whether the log accepts validation losses for this round."""
     last = len(state.closed_rounds)
-    if not state.manifest.is_sync or state.is_over or number > last:
+    if state.is_over or number > last:
         return False
-    return is_validated(state.manifest, number) or (state.is_stopping and number == last)
+    return is_validated(state.rules.slices, number) or (state.is_stopping and number == last)
 
 
 def new_scores(
@@ -85,7 +84,7 @@ def new_scores(
     stats = counters.stats
     known_scores = state.scores.get(name, {})
     scores = []
-    sets = stats.earlier_sets if state.manifest.format >= FIRST_FORMAT_WITH_EARLIER_SETS else ()
+    sets = stats.earlier_sets if state.rules.slices.scores_earlier_sets else ()
     initial = log.Score(
         name,
         0,
@@ -120,7 +119,7 @@ def _has_resumed_with_other_data(state: RunState, score: log.Score) -> bool:
     """
     replaced = state.replaced_scores.get(score.name, ())
     return (
-        state.manifest.format >= FIRST_FORMAT_WITH_EARLIER_SETS
+        state.rules.slices.scores_earlier_sets
         and score.round == state.resumed.num_rounds
         and all(max(series) < score.round for series in replaced)
         and _is_from_other_data(score, state.scores[score.name][score.round])
@@ -148,10 +147,8 @@ def is_final_score_pending(state: RunState, name: str) -> bool:
     return state.is_stopping and bool(known_scores) and len(state.closed_rounds) not in known_scores
 
 
-def select_result(state: RunState) -> log.Result | None:
-    """Selects the best round since the start or latest resume. None for an asynchronous run."""
-    if not state.manifest.is_sync:
-        return None
+def select_result(state: RunState) -> log.Result:
+    """Selects the best round since the start or the latest resume."""
     losses = {}
     earlier_losses = {}
     first_rounds = {}
@@ -162,22 +159,22 @@ def select_result(state: RunState) -> log.Result | None:
             if merged_fraction
         ]
         if merged and not participation.is_ineligible(state, participant):
-            scores = with_baseline(state.manifest, state.scores.get(name, {}))
+            scores = with_baseline(state.rules.slices, state.scores.get(name, {}))
             losses[name] = get_losses(scores)
             earlier_losses[name] = get_earlier_losses(scores)
             first_rounds[name] = merged[0]
     rounds = range(state.resumed.num_rounds, len(state.closed_rounds) + 1)
-    return choose_result(state.manifest, losses, rounds, first_rounds, earlier_losses)
+    return choose_result(state.rules.slices, losses, rounds, first_rounds, earlier_losses)
 
 
-def with_baseline(manifest: Manifest, scores: Mapping[int, log.Score]) -> dict[int, log.Score]:
+def with_baseline(rules: SliceRules, scores: Mapping[int, log.Score]) -> dict[int, log.Score]:
     """Returns a peer's scores, with its first one also as round 0 if that is from a resume.
 
     A peer that brings new data to a resumed run may be unable to evaluate the initial weights. Its
     initial losses are then those of the weights from which the run resumed.
     """
     first = min(scores, default=0)
-    if first % manifest.stop.num_sync_rounds or len(scores) < 2:
+    if first % rules.num_rounds or len(scores) < 2:
         return dict(scores)
     return {0: replace(scores[first], round=0, general_loss=None), **scores}
 
@@ -210,7 +207,7 @@ def set_label(peer: str, name: str) -> str:
 
 
 def choose_result(
-    manifest: Manifest,
+    rules: SliceRules,
     losses: Mapping[str, Losses],
     rounds: range,
     first_rounds: Mapping[str, int] | None = None,
@@ -237,14 +234,14 @@ def choose_result(
     The candidate with the lowest total loss is selected.
 
     Args:
-        manifest: The run's configuration.
+        rules: The rules of the run's rounds.
         losses: The held-out losses of each peer that contributed to the weights, by name.
         rounds: The rounds from the run's start or latest resume to the last round.
         first_rounds: The first round that each peer contributed to. Defaults to round 1.
         earlier_losses: The losses on each peer's earlier sets, by peer name and set name.
     """
     last = rounds[-1]
-    if manifest.memorise:
+    if not rules.selects_best_round:
         return log.Result(last, "checkpoint selection is disabled because memorise is set")
     voters = {name: curve for name, curve in losses.items() if 0 in curve}
     finished = {name: curve for name, curve in voters.items() if last in curve}

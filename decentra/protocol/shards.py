@@ -16,8 +16,7 @@ from typing import Annotated, ClassVar
 
 from pydantic import Field
 
-from decentra.config import DatasetSpec
-from decentra.config.dataset import FIRST_GUEST_SHARD
+from decentra.config.dataset import FIRST_GUEST_SHARD, DatasetSpec
 from decentra.ids import PeerId
 from decentra.protocol.bounds import Count, Label
 

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import partial
 
-from decentra.config import Manifest, bytes_per_s
+from decentra.config.rules import LinkRules
 from decentra.ids import Digest, PeerId
 from decentra.protocol import timing
 from decentra.protocol.messages import NO_PEER
@@ -47,17 +47,14 @@ def tree_ancestors(
     return ancestors
 
 
-def is_host_faster(manifest: Manifest, num_reachable: int) -> bool:
+def is_host_faster(links: LinkRules, num_reachable: int) -> bool:
     """Returns whether peers should download updates from the host instead of from the tree.
 
-    A pretraining run with sparse deltas has dense updates because its host can serve them. A few
-    peers on home connections would take far longer to forward them to everyone.
+    If the updates are sized for the host's link, a few peers on home connections would take far
+    longer to forward them to everyone.
     """
-    is_dense = manifest.codec.updates is not None and not manifest.codec.updates.startswith("topk")
-    if not (manifest.is_pretraining and is_dense and manifest.codec_name.startswith("topk")):
-        return False
-    rounds = manifest.rounds
-    return bytes_per_s(rounds.host_uplink) > num_reachable * bytes_per_s(rounds.up)
+    is_wider = links.host_bytes_per_s > num_reachable * links.peer_bytes_per_s
+    return links.has_host_sized_updates and is_wider
 
 
 @dataclass

@@ -7,8 +7,8 @@ The organiser adds one with `decentra stage`, and the run log records when it be
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from decentra.config import DatasetSpec, StopSpec
-from decentra.config.sections import MAX_COUNT
+from decentra.config.dataset import DatasetSpec
+from decentra.config.sections import MAX_COUNT, StopSpec
 from decentra.config.stages import StageSpec
 from decentra.protocol.messages import ResumePoint
 from decentra.runtime.units import format_count, pluralise

@@ -1,7 +1,7 @@
 """The protocol's timeouts and intervals, in seconds. All of them derive from the first three.
 
 None of them depends on the duration of a training step. Timeouts that depend on the size of a run's
-deltas are configured per run (see `config.sections.RoundSpec`).
+deltas are configured per run (see `config.rules`).
 
 Each peer keeps a gRPC stream open to the service, the coordinator on the host. The service writes
 the run log, a record of updates and membership changes. Peers also exchange this log by gossip with

@@ -8,7 +8,7 @@ it twice are all necessary.
 from collections.abc import Mapping
 
 from decentra.ids import FragmentId, PeerId, get_experts, get_fragment_module, is_trained
-from decentra.protocol import delta_status, limits, log, participation
+from decentra.protocol import delta_status, limits, log
 from decentra.protocol.messages import DeltaId, PeerView, Role, UpdateReport
 from decentra.protocol.run_state import RunState
 
@@ -34,19 +34,14 @@ def is_update_valid(
     """
     if not starts_from_newest_weights(state, report) or not state.is_trusted(report.reducer):
         return False
-    senders = report.included
-    if state.manifest.is_sync:
-        matches_participants = {delta.peer for delta in senders} == participation.senders(
-            state, report.fragment
-        )
-        if not matches_participants or report.reducer != state.host:
-            return False
+    if not state.has_required_parties(report):
+        return False
     # A guest must not void the update by restarting after the reducer has accepted its delta.
     return all(
         is_delta_valid(
             state, peers, report.fragment, d.peer, d.delta_id, in_any_process=bool(d.verdict)
         )
-        for d in senders
+        for d in report.included
     )
 
 
@@ -68,7 +63,9 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
     if len(report.tokens) != num_expected or not are_in_range:
         return f"expected {num_expected} valid token counts, got {len(report.tokens)}"
 
-    limit = limits.get_limit(state.staged_manifest, state.fragment_states[report.fragment])
+    limit = limits.get_limit(
+        state.rules.limit, state.stage.spec, state.fragment_states[report.fragment]
+    )
     excess = report.magnitude.ratio_to(limit)
     if excess > 1:
         return f"its norm is {excess:.3g} times the limit"
@@ -100,12 +97,8 @@ def is_delta_valid(
     newest = state.newest_delta(sender, fragment)
     if not may_train(state, sender, fragment) or not is_open(state, fragment, delta_id, newest):
         return False
-    if state.manifest.is_sync:
-        return is_for_next_round(state, delta_id)
-    return (
-        (in_any_process or is_from_newest_process(peers.get(sender), delta_id))
-        and is_for_this_term(state, delta_id)
-        and has_deltas_left(newest)
+    return state.is_delta_current(
+        delta_id, peers.get(sender), newest, in_any_process=in_any_process
     )
 
 
@@ -127,7 +120,7 @@ def may_train(state: RunState, sender: PeerId, fragment: FragmentId) -> bool:
     member = state.members.get(sender)
     if member is None or member.role is not Role.TRAINER or sender in state.revoked:
         return False
-    if not state.manifest.placement.has_fixed_shares:
+    if not state.rules.experts.has_fixed_shares:
         return True  # experts can be reassigned, and the delta may predate the reassignment
     # A peer may only change its own experts, so that `decentra pull --without` can later remove its
     # contribution by resetting them.

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest, PeerConfig, manifest_from_bytes
+from decentra.config.resolve import resolve
 from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.devices.footprint import FLOAT_BYTES
 from decentra.devices.memory import check_resources
@@ -262,7 +263,7 @@ async def _fetch_layout(manifest: Manifest, client: AveragingClient, folder: Fol
         request = GetBlob(manifest.layout_digest)
         data = await host_downloader(client).download(request, MAX_LAYOUT_BYTES, [HOST])
         folder.replace(LAYOUT_FILE, data)
-    return unpack_layout(data, manifest)
+    return unpack_layout(data, resolve(manifest))
 
 
 def host_downloader(client: AveragingClient) -> Downloader:

@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import TypedDict
 
-from decentra.config import RunKind
+from decentra.config import Manifest, RunKind
 from decentra.protocol import log, participation
 from decentra.protocol.clipping_notices import allow_hint
 from decentra.protocol.messages import Role
@@ -44,7 +44,7 @@ class CoverageReport(TypedDict):
 
 def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageReport:
     """Returns the coverage of the weights after `num_rounds` rounds (default: the newest)."""
-    if not state.manifest.is_sync:
+    if not state.rules.is_sync:
         return CoverageReport(coverage={}, coverage_warnings=[], unfinished="")
     num_rounds = len(state.closed_rounds[:num_rounds])
     coverage = {}
@@ -68,7 +68,7 @@ def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageR
         warnings.append(
             f"Training from other peers is also missing. Their coverage: {coverage_list}."
         )
-    num_expected = state.manifest.stop.peers or 0
+    num_expected = state.rules.admission.num_awaited or 0
     if num_rounds and len(coverage) < num_expected:
         num_unknown = num_expected - len(coverage)
         warnings.append(f"The run went on without {num_unknown} of its {num_expected} peers.")
@@ -97,7 +97,7 @@ def describe_coverage(coverage: Mapping[str, float]) -> str:
     return f"coverage (the merged fraction of each peer's training): {_list_coverage(coverage)}"
 
 
-def long_rounds_warning(state: RunState) -> list[str]:
+def long_rounds_warning(manifest: Manifest, state: RunState) -> list[str]:
     """Returns a warning, before round 1, if peers would take too many local steps per round.
 
     Runs with custom training loops get no warning, because they commonly train whole epochs per
@@ -111,8 +111,8 @@ def long_rounds_warning(state: RunState) -> list[str]:
     if state.num_rounds or state.is_stopping or len(sizes) < 2:
         return []
     num_steps = max(size.num_steps for size in sizes)
-    slice_steps = num_steps // state.manifest.stop.num_sync_rounds
-    if slice_steps < LONG_SLICE_STEPS or state.manifest.kind is RunKind.CUSTOM:
+    slice_steps = num_steps // state.rules.slices.num_rounds
+    if slice_steps < LONG_SLICE_STEPS or manifest.kind is RunKind.CUSTOM:
         return []
     return [
         f"Peers take up to {slice_steps:,} local steps per round. If their data differs, the model "
@@ -145,11 +145,11 @@ def _list_coverage(coverage: Mapping[str, float]) -> str:
 
 
 def _describe_unfinished(state: RunState, num_rounds: int) -> str:
-    stop = state.manifest.stop
-    last_round = stop.num_sync_rounds * max(1, math.ceil(num_rounds / stop.num_sync_rounds))
+    rules = state.rules.slices
+    last_round = rules.num_rounds * max(1, math.ceil(num_rounds / rules.num_rounds))
     if num_rounds == last_round:
         return ""
-    epochs_per_round = (stop.epochs or 0.0) / stop.num_sync_rounds
+    epochs_per_round = (rules.epochs or 0.0) / rules.num_rounds
     return (
         f"This is the model after round {num_rounds} of {last_round}, so it has been trained for "
         f"{num_rounds * epochs_per_round:.3g} of {last_round * epochs_per_round:g} epochs."
@@ -219,7 +219,7 @@ def _retrain_hint(state: RunState, name: str, missing_rounds: Sequence[int]) -> 
 def _explain_clipping(
     state: RunState, participant: log.Participant, merged_fractions: Sequence[float]
 ) -> str:
-    if participant.name in state.allowed or not state.manifest.outer.clipping:
+    if participant.name in state.allowed or not state.rules.aggregation.clips_deltas:
         return "Its deltas are no longer compared with those of other peers."
     is_large = participation.counted_fractions(state).get(participant.name, 1.0) < 1
     if not is_large and 0 < median(merged_fractions or [0]) < OUTLIER_FRACTION:

@@ -14,6 +14,8 @@ from decentra.runtime.units import format_truncated_list
 
 MAX_NAMED_SETS = 16
 
+SetChange = tuple[str, float, float, str]  # label, loss before, loss after, and since when
+
 
 def scores_until(state: RunState, name: str, number: int) -> list[Scores]:
     """Returns a peer's series of scores, ending with the one that covers round `number`.
@@ -36,17 +38,8 @@ def earlier_sets_at(scores: Mapping[int, log.Score], number: int | None) -> tupl
     return tuple(EarlierSet(name, latest.get(name), initial.get(name)) for name in initial | latest)
 
 
-def forgetting_warning(
-    state: RunState, num_rounds: int, newest: Iterable[PeerEvaluation] = ()
-) -> str:
-    """Returns a warning that lists the earlier sets whose loss has risen, or "".
-
-    Args:
-        state: The run's state.
-        num_rounds: The round of the weights.
-        newest: Each peer's newest record up to that round. A synchronous run uses its log instead.
-    """
-    changes = _sync_changes(state, num_rounds) if state.manifest.is_sync else _async_changes(newest)
+def forgetting_warning(changes: Iterable[SetChange]) -> str:
+    """Returns a warning that lists the earlier sets whose loss has risen, or ""."""
     increased = [
         f"{label} (loss {before:.3f} to {after:.3f}{since})"
         for label, before, after, since in sorted(changes)
@@ -62,7 +55,8 @@ def forgetting_warning(
     )
 
 
-def _async_changes(newest: Iterable[PeerEvaluation]) -> Iterator[tuple[str, float, float, str]]:
+def reported_changes(newest: Iterable[PeerEvaluation]) -> Iterator[SetChange]:
+    """Compares each set's loss in the peers' newest records with its initial loss."""
     for record in newest:
         for earlier_set in record.stats.earlier_sets:
             if earlier_set.initial_loss is not None and earlier_set.loss is not None:
@@ -74,14 +68,14 @@ def _async_changes(newest: Iterable[PeerEvaluation]) -> Iterator[tuple[str, floa
                 )
 
 
-def _sync_changes(state: RunState, num_rounds: int) -> Iterator[tuple[str, float, float, str]]:
+def logged_changes(state: RunState, num_rounds: int) -> Iterator[SetChange]:
     """Compares each set's latest loss with its lowest loss at the run's start or at a resume."""
     for peer, participant in state.participants.items():
         scores = scores_until(state, peer, num_rounds)[-1]
         latest = max((number for number in scores if number <= num_rounds), default=0)
         if not latest or participation.is_ineligible(state, participant):
             continue
-        starts = range(0, latest, state.manifest.stop.num_sync_rounds)
+        starts = range(0, latest, state.rules.slices.num_rounds)
         losses_by_round = {
             start: dict(scores[start].earlier_losses) for start in starts if start in scores
         }

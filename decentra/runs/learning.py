@@ -6,19 +6,22 @@ compared only with its own initial loss, because losses on different data are no
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from decentra.config import Manifest
 from decentra.ids import PeerId
 from decentra.protocol import participation
-from decentra.protocol.evaluation import FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES, PeerEvaluation
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.results import MIN_GAIN, SIGNIFICANT_DIFFERENCE
 from decentra.protocol.run_state import RunState
 from decentra.runtime.units import format_truncated_list
 
 NOT_IMPROVED = "The model has not improved on the held-out rows of"
+NO_PEER_IMPROVED = (
+    "No peer's loss has clearly fallen. Check the data, and try another learning rate."
+)
+DATA_CAUSES = "Such a peer's data may be faulty, or unlike that of the peers whose loss has fallen"
 MAX_NAMED_PEERS = 16
 # While a run is training, a peer is reported only after this many evaluations in a row without a
 # gain. In an asynchronous run, it must also have trained for `MIN_ROUNDS`.
@@ -33,7 +36,7 @@ MIN_LATE_RISE = 0.25
 
 
 @dataclass(frozen=True)
-class _Curve:
+class LossCurve:
     """One peer's held-out losses.
 
     Attributes:
@@ -68,21 +71,16 @@ def has_not_improved(before: float | None, after: float | None) -> bool:
 
 
 def describe_stuck_peers(
-    evaluations: Iterable[PeerEvaluation], state: RunState, num_rounds: int
+    curves: Sequence[LossCurve], state: RunState, num_rounds: int, advice: str
 ) -> str:
     """Returns a warning about peers whose loss had not fallen by round `num_rounds`, or "".
 
     Args:
-        evaluations: The records of the peers to consider, oldest first for each peer. They are not
-            needed in a synchronous run, whose log has the losses.
+        curves: The losses of the peers to consider.
         state: The run's state.
         num_rounds: The round of the weights.
+        advice: Another possible cause and its remedy, if other peers' losses have fallen.
     """
-    manifest = state.manifest
-    if manifest.is_sync:
-        curves = _sync_curves(state, num_rounds)
-    else:
-        curves = _async_curves(evaluations, manifest)
     is_newest = num_rounds >= state.num_rounds
     is_final = state.is_over and is_newest
     learned = [curve for curve in curves if curve.is_learned]
@@ -91,7 +89,7 @@ def describe_stuck_peers(
     if not learned and not (is_past_warm_up and has_initial_losses):
         return ""
 
-    def is_stuck(curve: _Curve) -> bool:
+    def is_stuck(curve: LossCurve) -> bool:
         count = 1 if is_final else NUM_CONFIRMING_EVALUATIONS
         if len(curve.losses) < count or (curve.is_new and not is_final):
             return False
@@ -111,7 +109,7 @@ def describe_stuck_peers(
         f"{curve.name} (loss {curve.initial:.3f} to {curve.losses[-1]:.3f})"
         for curve in stuck_curves
     ]
-    hint = _make_hint(state, have_others_improved=bool(learned))
+    hint = f"{DATA_CAUSES}, or {advice}" if learned else NO_PEER_IMPROVED
     return f"{NOT_IMPROVED} {format_truncated_list(cases, MAX_NAMED_PEERS)}. {hint}"
 
 
@@ -130,7 +128,8 @@ def with_supporting_records(records: Sequence[PeerEvaluation]) -> list[PeerEvalu
     return [record for record in records if id(record) in required_ids]
 
 
-def _sync_curves(state: RunState, num_rounds: int) -> list[_Curve]:
+def logged_curves(state: RunState, num_rounds: int) -> list[LossCurve]:
+    """Returns the curve of each participant's scores, up to round `num_rounds`."""
     curves = []
     for name, scores in state.scores.items():
         known_losses = {
@@ -144,13 +143,14 @@ def _sync_curves(state: RunState, num_rounds: int) -> list[_Curve]:
             and losses
             and not participation.is_ineligible(state, state.participants[name])
         ):
-            curves.append(_Curve(name, known_losses[0], losses))
+            curves.append(LossCurve(name, known_losses[0], losses))
     return curves
 
 
-def _async_curves(evaluations: Iterable[PeerEvaluation], manifest: Manifest) -> list[_Curve]:
-    evaluations = list(evaluations)
-    inexact = peers_with_false_initial_loss(evaluations, manifest)
+def reported_curves(
+    evaluations: Iterable[PeerEvaluation], inexact: Collection[PeerId]
+) -> list[LossCurve]:
+    """Returns the curve of each peer's records. The initial losses of `inexact` are ignored."""
     records_by_peer = defaultdict(list)
     for record in evaluations:
         records_by_peer[record.peer].append(record)
@@ -167,28 +167,5 @@ def _async_curves(evaluations: Iterable[PeerEvaluation], manifest: Manifest) -> 
         first_round = records[0].training_round
         is_late = first_round > MAX_FIRST_ROUND and not is_exact
         is_new = max(by_round) < first_round + MIN_ROUNDS
-        curves.append(_Curve(records[-1].name, initial, losses, is_exact, is_late, is_new))
+        curves.append(LossCurve(records[-1].name, initial, losses, is_exact, is_late, is_new))
     return curves
-
-
-def peers_with_false_initial_loss(
-    evaluations: Iterable[PeerEvaluation], manifest: Manifest
-) -> set[PeerId]:
-    """Returns the peers of earlier releases that call a loss of trained weights the initial one."""
-    if manifest.format >= FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES:
-        return set()
-    evaluated = [record for record in evaluations if record.round and record.held_out_loss]
-    return {item.peer for item in evaluated if item.held_out_loss == item.initial_held_out_loss}
-
-
-def _make_hint(state: RunState, *, have_others_improved: bool) -> str:
-    if not have_others_improved:
-        return "No peer's loss has clearly fallen. Check the data, and try another learning rate."
-    causes = "Such a peer's data may be faulty, or unlike that of the peers whose loss has fallen"
-    if state.manifest.is_sync:
-        return f"{causes}, or its rows may be overfitted. Check its data and its coverage."
-    hint = "keep it connected" if not state.is_over else "continue the run"
-    return (
-        f"{causes}, or its deltas may get little weight because it is slow, often away or clipped. "
-        f"Check its data. If that is sound, {hint}, and add a faster peer with similar data."
-    )

@@ -1,4 +1,4 @@
-"""Filters out stale loss reports, and warns if training has diverged or has not helped a peer.
+"""Filters out stale loss reports, and warns if training has diverged.
 
 Peers report their training and validation losses to the host as `PeerEvaluation` records. Before
 displaying them, commands such as `status` and `pull` drop the records that are too old or that
@@ -9,23 +9,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from statistics import median
 
-from decentra.config import RunKind
-from decentra.protocol import log
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.loss_trend import describe_divergence
-from decentra.protocol.results import with_baseline
 from decentra.protocol.run_state import RunState
-from decentra.runs.earlier_sets import earlier_sets_at, forgetting_warning, scores_until
-from decentra.runs.learning import describe_stuck_peers
 
 # A loss from round r is stale once the newest report is beyond round 2 * r + OUT_OF_DATE_ROUNDS.
 OUT_OF_DATE_ROUNDS = 20
 EARLIER_ROUND = "'decentra history' plots the losses, and 'pull --round' gets an earlier round."
-UNCHECKED = (
-    "No peer has reported a loss, so this model has not been evaluated. Test it before you use it. "
-    "A custom loop reports losses with swarm.log or swarm.evaluate, and a Trainer with "
-    "logging_steps or do_eval."
-)
 
 
 def newest_per_peer(evaluations: Iterable[PeerEvaluation]) -> list[PeerEvaluation]:
@@ -53,24 +43,6 @@ def without_discarded(
         for item in evaluations
         if state.is_ancestor(item.branch, item.training_round, at_round=last_round)
     ]
-
-
-def current_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
-    """Returns each peer's current validation loss, given each peer's `newest` record.
-
-    An asynchronous run drops stale records. Once it has ended, only `final_evaluations` count,
-    if there are any. A synchronous run stores validation losses in
-    `state.scores`, and these override the reported values. The losses come from the round selected
-    as the final model or, until one is selected, from each peer's latest validation.
-    """
-    if state.manifest.is_sync:
-        scored = [_with_score(item, state) for item in newest]
-        return [item for item in scored if item.round]
-    if final := final_evaluations(newest, state):
-        return final
-    newest_round = max((item.round for item in newest), default=0)
-    oldest = _oldest_current_round(state, state.num_rounds, newest_round)
-    return [item for item in newest if item.round >= oldest]
 
 
 def final_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
@@ -118,43 +90,6 @@ def known_median(values: Iterable[float | None]) -> float | None:
     return median(known_values) if known_values else None
 
 
-def held_out_results(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
-    """Returns one record with the current and the initial loss for each distinct validation set.
-
-    `status`, its exit code and the web page all take their held-out losses from here.
-    """
-    results = []
-    current = {item.peer: item for item in current_evaluations(newest, state)}
-    for group in group_by_rows(newest):
-        # A peer that has left may be the only one that has evaluated the initial weights.
-        members = [current.get(item.peer) or replace(item, held_out_loss=None) for item in group]
-        if (merged := merge_group(members)).held_out_loss is not None:
-            results.append(merged)
-    return results
-
-
-def _with_score(evaluation: PeerEvaluation, state: RunState) -> PeerEvaluation:
-    scores = state.scores.get(evaluation.name, {})
-    number = max(scores, default=0)
-    if state.result is not None:
-        number = state.result.round
-        scores = scores_until(state, evaluation.name, number)[-1]
-    scores = with_baseline(state.manifest, scores)
-    unknown = log.Score(evaluation.name, number)
-    score = scores.get(number, unknown)
-    return replace(
-        evaluation,
-        round=number,
-        held_out_loss=score.loss,
-        initial_held_out_loss=scores.get(0, unknown).loss,
-        stats=replace(
-            evaluation.stats,
-            general_loss=score.general_loss,
-            earlier_sets=earlier_sets_at(scores, number),
-        ),
-    )
-
-
 def divergence_warning(
     evaluations: Iterable[PeerEvaluation], state: RunState, num_rounds: int
 ) -> str:
@@ -162,54 +97,10 @@ def divergence_warning(
     reports = filter(_has_loss, evaluations)
     newest = newest_per_peer(without_discarded(reports, state, num_rounds))
     newest_round = max((item.training_round for item in newest), default=0)
-    oldest = _oldest_current_round(state, num_rounds, newest_round)
+    oldest = oldest_current_round(state, num_rounds, newest_round)
     rises = {item.name: item.stats.loss_rise for item in newest if item.training_round >= oldest}
     warning = describe_divergence(rises)
     return warning and f"{warning} {EARLIER_ROUND}"
-
-
-def no_gain_warning(evaluations: Iterable[PeerEvaluation], state: RunState, num_rounds: int) -> str:
-    """Returns a warning about peers whose held-out loss had not fallen by round `num_rounds`.
-
-    The warning also lists the earlier sets whose loss had risen. Returns "" for a synchronous run
-    that has ended, because its `ResultReport` has this warning.
-    """
-    if state.manifest.is_sync and state.is_over:
-        return ""
-    records = [
-        item
-        for item in evaluations
-        if state.is_ancestor(item.branch, item.round, at_round=num_rounds)
-    ]
-    newest = newest_per_peer(records)
-    newest_round = max((item.round for item in newest), default=0)
-    oldest = _oldest_current_round(state, num_rounds, newest_round)
-    current = {item.peer: item for item in newest if item.round >= oldest}
-    warnings = [
-        describe_stuck_peers((item for item in records if item.peer in current), state, num_rounds),
-        forgetting_warning(state, num_rounds, current.values()),
-    ]
-    return " ".join(filter(None, warnings))
-
-
-def model_warning(
-    evaluations: Sequence[PeerEvaluation] | None, state: RunState, num_rounds: int
-) -> str:
-    """Returns the warnings that `pull` prints about the losses of a model, or "".
-
-    Args:
-        evaluations: The records, oldest first for each peer, or None if they are unavailable.
-        state: The run's state.
-        num_rounds: The round of the model.
-    """
-    if evaluations is None or not num_rounds:
-        return ""
-    if state.manifest.kind is RunKind.CUSTOM and not _is_checked(evaluations, state, num_rounds):
-        return UNCHECKED
-    warnings = [
-        warn(evaluations, state, num_rounds) for warn in (divergence_warning, no_gain_warning)
-    ]
-    return " ".join(filter(None, warnings))
 
 
 def _has_loss(evaluation: PeerEvaluation) -> bool:
@@ -217,7 +108,7 @@ def _has_loss(evaluation: PeerEvaluation) -> bool:
     return any(loss is not None for loss in losses)
 
 
-def _is_checked(evaluations: Sequence[PeerEvaluation], state: RunState, num_rounds: int) -> bool:
+def is_checked(evaluations: Sequence[PeerEvaluation], state: RunState, num_rounds: int) -> bool:
     """Returns whether any peer has reported a loss since the run started or was last resumed.
 
     Losses of the initial weights are ignored.
@@ -236,6 +127,7 @@ def _first_round_of_budget(state: RunState, num_rounds: int) -> int:
     return state.resumed.num_rounds + 1 if is_resumed else 0
 
 
-def _oldest_current_round(state: RunState, num_rounds: int, newest_reported: int) -> float:
+def oldest_current_round(state: RunState, num_rounds: int, newest_reported: int) -> float:
+    """Returns the oldest round whose losses still describe the weights of round `num_rounds`."""
     oldest = (newest_reported - OUT_OF_DATE_ROUNDS) / 2
     return max(oldest, _first_round_of_budget(state, num_rounds))

@@ -16,7 +16,12 @@ from decentra.protocol import log
 from decentra.protocol.results import get_losses, set_label, with_baseline
 from decentra.protocol.run_state import RunState, Scores
 from decentra.runs.coverage import MIN_COVERAGE, CoverageReport, report_coverage
-from decentra.runs.earlier_sets import earlier_sets_at, forgetting_warning, scores_until
+from decentra.runs.earlier_sets import (
+    earlier_sets_at,
+    forgetting_warning,
+    logged_changes,
+    scores_until,
+)
 from decentra.runs.learning import NOT_IMPROVED, has_not_improved
 from decentra.runtime.units import format_number, format_table, format_truncated_list
 
@@ -70,11 +75,12 @@ class ResultReport(TypedDict):
 
 
 def report_result(
-    state: RunState, number: int, coverage: CoverageReport | None = None
+    manifest: Manifest, state: RunState, number: int, coverage: CoverageReport | None = None
 ) -> ResultReport:
     """Returns the report for a completed round of a synchronous run.
 
     Args:
+        manifest: The run's configuration.
         state: The run's state.
         number: The round number.
         coverage: Pass this only if the weights were modified after the round, for example by
@@ -84,9 +90,11 @@ def report_result(
     peers = []
     for name in sorted(fractions):
         series = scores_until(state, name, number)
-        *previous, scores = (with_baseline(state.manifest, peer_scores) for peer_scores in series)
+        *previous, scores = (
+            with_baseline(state.rules.slices, peer_scores) for peer_scores in series
+        )
         peer = _compare(name, scores, number if coverage is None else None, fractions[name])
-        budget_start = (number - 1) - (number - 1) % state.manifest.stop.num_sync_rounds
+        budget_start = (number - 1) - (number - 1) % state.rules.slices.num_rounds
         if 0 < max(scores, default=0) <= budget_start:
             previous.append(scores)
         peer["previous"] = [_report_previous(name, series) for series in previous]
@@ -95,13 +103,16 @@ def report_result(
     if number and state.is_over:
         revoked = state.revoked_names()
         remaining = [peer for peer in peers if peer["name"] not in revoked]
-        warnings.append(_describe_no_gain(remaining, state.manifest.kind))
-        warnings.append(forgetting_warning(state, number) if coverage is None else "")
+        warnings.append(_describe_no_gain(remaining, manifest.kind))
+        warnings.append(
+            forgetting_warning(logged_changes(state, number) if coverage is None else ())
+        )
     return ResultReport(
         round=number,
         last_round=len(state.closed_rounds),
         is_result=state.result is not None and state.result.round == number,
-        choice=_describe_choice(state, number) + _describe_passes(_count_passes(state, number)),
+        choice=_describe_choice(state, number)
+        + _describe_passes(_count_passes(manifest, state, number)),
         peers=peers,
         warning=" ".join(filter(None, warnings)),
     )
@@ -172,11 +183,11 @@ def _report_previous(name: str, scores: Scores) -> PreviousResult:
     )
 
 
-def report_chosen_result(state: RunState) -> ResultReport | None:
+def report_chosen_result(manifest: Manifest, state: RunState) -> ResultReport | None:
     """Returns the report for a synchronous run's result round, or None if none is chosen yet."""
     if state.result is None or not state.result.round:
         return None
-    return report_result(state, state.result.round)
+    return report_result(manifest, state, state.result.round)
 
 
 def result_table(report: ResultReport) -> list[list[str]]:
@@ -248,9 +259,8 @@ def _describe_choice(state: RunState, number: int) -> str:
     return choice
 
 
-def _count_passes(state: RunState, number: int) -> dict[str, float]:
+def _count_passes(manifest: Manifest, state: RunState, number: int) -> dict[str, float]:
     """Returns the passes until round `number` of each peer that repeats its rows in an epoch."""
-    manifest = state.manifest
     num_epochs = manifest.stop.epochs or 0.0
     epoch_rows = manifest.min_epoch_rows
     passes = {}

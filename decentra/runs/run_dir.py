@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from decentra.config import Manifest, manifest_from_bytes
+from decentra.config.resolve import resolve
 from decentra.data.files import check_permitted
 from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.errors import ConfigError, IntegrityError, InviteError, Refused
@@ -114,7 +115,7 @@ class RunDir:
             IntegrityError: The layout file is missing or does not match the manifest.
         """
         data = Folder(self.initial_checkpoint).read(manifest.layout_digest) or b""
-        return unpack_layout(data, manifest)
+        return unpack_layout(data, resolve(manifest))
 
     def read_initial_blob(self, digest: Digest) -> bytes:
         """Returns a file that `decentra init` wrote.

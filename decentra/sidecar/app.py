@@ -15,7 +15,8 @@ from typing import Any
 
 import torch
 
-from decentra.config import PeerConfig, bytes_per_s
+from decentra.config import Manifest, PeerConfig, bytes_per_s
+from decentra.config.resolve import resolve
 from decentra.devices.forecast import describe_writes, max_host_threads
 from decentra.devices.memory import available_bytes
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
@@ -143,7 +144,9 @@ async def run_peer(
         stop.on_stop(leave)
         reason = await agent.run()
 
-        result = _summarise(agent, invite, root, elapsed_s=time.monotonic() - start_s)
+        result = _summarise(
+            agent, access.manifest, invite, root, elapsed_s=time.monotonic() - start_s
+        )
         if agent.trainer_sync is not None:
             await _stop_trainer(agent, agent.trainer_sync.trainer, result)
         is_large = has_large_weights(access.manifest)
@@ -201,7 +204,7 @@ async def open_peer(
     if deps.audit_log is not None:
         events.emit("audit-log", reason=f"records what it sends in {deps.audit_log.path}")
     agent = Agent(
-        access.manifest,
+        resolve(access.manifest),
         access.layout,
         _make_hello(access, config, gossip, trainer),
         deps,
@@ -224,7 +227,7 @@ async def open_peer(
         stack.callback(gossip.close)
         _use_directory(stack, agent, gossip, access.invite)
     if not is_host:
-        run_optional_task(stack, fetch_run_files(agent, root), events)
+        run_optional_task(stack, fetch_run_files(agent, access.manifest, root), events)
     if agent.trainer_sync is not None:
         evaluations = EvaluationServer(
             agent.trainer_sync.trainer, agent.replica.weights, agent.session, agent.links, deps
@@ -327,7 +330,9 @@ async def _save_share_size(agent: Agent, root: Path) -> None:
 # ---------------------------------------------------------------- Shutdown
 
 
-def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> dict[str, Any]:
+def _summarise(
+    agent: Agent, manifest: Manifest, invite: Invite, root: Path, elapsed_s: float
+) -> dict[str, Any]:
     view = agent.view
     return {
         "ok": True,
@@ -345,7 +350,7 @@ def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> di
         "state_dir": str(root),
         "is_trial": agent.is_trial,
         "num_rounds": view.state.num_rounds,
-        "result": report_chosen_result(view.state),
+        "result": report_chosen_result(manifest, view.state),
         **report_coverage(view.state),
     }
 

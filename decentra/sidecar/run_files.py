@@ -24,22 +24,22 @@ from decentra.runtime.system import backoff
 from decentra.storage.files import Folder, blob_path
 
 
-async def fetch_run_files(agent: Agent, root: Path) -> None:
+async def fetch_run_files(agent: Agent, manifest: Manifest, root: Path) -> None:
     """Waits until the peer has its weights, then fetches the files missing from `root`."""
     while not agent.replica.has_weights:  # noqa: ASYNC110 - loading them from disk sets no signal
         await asyncio.sleep(timing.RETRY_S)
     for pause_s in backoff(timing.RETRY_S, timing.EXPIRY_S):
         try:
-            await _fetch_missing(agent, root)
+            await _fetch_missing(agent, manifest, root)
             return
         except (DecentraError, OSError) as error:
             agent.deps.events.emit("files-late", reason=describe_error(error))
             await asyncio.sleep(pause_s)
 
 
-async def _fetch_missing(agent: Agent, root: Path) -> None:
+async def _fetch_missing(agent: Agent, manifest: Manifest, root: Path) -> None:
     folder = Folder(root / FILES_DIR)
-    for digest, local_copy in _files_for_pull(agent.manifest, root).items():
+    for digest, local_copy in _files_for_pull(manifest, root).items():
         if blob_path(folder.root, digest).exists():
             continue
         data = await agent.deps.compute(_read_if_intact, local_copy, digest)

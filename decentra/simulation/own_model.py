@@ -12,9 +12,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import ConcatDataset, DataLoader, Dataset
 
-from decentra.deltas.outer.optimizers import OuterOptimizer, check_fits_mode
+from decentra.deltas.outer.optimizers import OuterOptimizer
 from decentra.errors import ConfigError
 from decentra.ids import compute_digest
+from decentra.runs.outer_optimizer import check_fits_mode
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.simulation.arms import (

@@ -24,12 +24,13 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from decentra.config import Manifest
-from decentra.config.stages import StageSpec
+from decentra.config.resolve import resolve
+from decentra.config.rules import ExpertRules
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.deltas.outer.clipping import Clipper, WeightedDelta
 from decentra.deltas.outer.guests import GuestJudge
-from decentra.deltas.outer.optimizers import OuterOptimizer, make_outer_optimizer
+from decentra.deltas.outer.optimizers import OuterOptimizer
 from decentra.deltas.outer.outliers import is_established
 from decentra.deltas.outer.round import Round, RoundResult, SliceRound, reduce_round
 from decentra.deltas.verdicts import Verdict
@@ -42,9 +43,10 @@ from decentra.models.sharing.roles import assign_roles, belongs_to_norm
 from decentra.models.sharing.shared import SharedModel
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import limits, log, pacing, participation, placement
-from decentra.protocol.coordination.client_sampling import ClientSampler, sample_size
+from decentra.protocol.coordination.client_sampling import ClientSampler
 from decentra.protocol.messages import NO_DIGEST, Counters, DataSize, DeltaId, Plan
 from decentra.runs.exporting import weight_average
+from decentra.runs.outer_optimizer import load_outer_optimizer
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.counting import TokenCounter
 from decentra.swarm.tensors import RunTensors
@@ -293,6 +295,7 @@ class SimulatedSwarm:
         self.update_delay = 0.0 if manifest.is_sync else UPDATE_DELAY
         self._previous_weights = weights
         self._manifest = manifest
+        self._rules = rules = resolve(manifest)
         self._model = model
         self._plan = Plan()
         self._sampler = ClientSampler()
@@ -306,12 +309,12 @@ class SimulatedSwarm:
             members = self._personal | self._allowed
             self._judge = GuestJudge(manifest.outer.max_weight)
             self._guests = {PeerId(name): False for name in learners if name not in members}
-        self._optimizer = optimizer or make_outer_optimizer(manifest)
+        self._optimizer = optimizer or load_outer_optimizer(manifest)
         fragments = model.layout.fragments
         self._peers: dict[PeerId, _Peer] = {}
         sizes = {name: learner.num_experts for name, learner in learners.items()}
         # Sort by name, which is the order in which a real host sums the deltas.
-        for name, experts in sorted(assign_experts(manifest, sizes, self._guests).items()):
+        for name, experts in sorted(assign_experts(rules.experts, sizes, self._guests).items()):
             trained_fragments = [
                 fragment for fragment in fragments if is_trained(fragment.module, experts)
             ]
@@ -320,7 +323,8 @@ class SimulatedSwarm:
                 experts,
                 live={fragment.id: weights[fragment.id].clone() for fragment in trained_fragments},
                 trackers={
-                    fragment.id: DeltaTracker(fragment, manifest) for fragment in trained_fragments
+                    fragment.id: DeltaTracker(fragment, rules.codecs)
+                    for fragment in trained_fragments
                 },
             )
         self._histories = {}
@@ -345,9 +349,7 @@ class SimulatedSwarm:
     def pulled_weights(self) -> Weights:
         """Returns the weights that `decentra pull` would write now."""
         progress = self.num_rounds / self._manifest.stop.num_sync_rounds
-        if weight_average.is_averaged(
-            self._manifest, StageSpec.from_manifest(self._manifest), progress
-        ):
+        if weight_average.is_averaged(self._manifest, self._rules.stages.first, progress):
             return self.averaged_weights()
         return self.weights
 
@@ -443,14 +445,14 @@ class SimulatedSwarm:
         shares = {name: peer.experts for name, peer in self._peers.items()}
         slow = pacing.find_slow_trainers(reports, shares, self._guests)
         others = [name for name in reports if name not in slow.trainers]
-        sample = self._sampler.choose(others, self._guests, sample_size(self._manifest))
+        sample = self._sampler.choose(others, self._guests, self._rules.pacing.sample_size)
         self._plan = Plan(current_trainers=sample, slow=slow)
 
         senders = []
         for name, peer in self._peers.items():
             is_due = pacing.is_delta_due(
                 self._plan,
-                self._manifest.rounds,
+                self._rules.pacing,
                 name,
                 num_steps=peer.steps.stop - peer.sent.num_steps,
                 num_tokens=peer.num_tokens - peer.sent.num_tokens,
@@ -494,14 +496,15 @@ class SimulatedSwarm:
         return deltas
 
     def _reduce(self, fragment: Fragment, deltas: Mapping[PeerId, WeightedDelta]) -> RoundResult:
-        manifest = self._manifest
+        rules = self._rules
         history = self._histories[fragment.id]
         current = Round(
-            manifest=manifest,
+            rules=rules.aggregation,
+            codecs=rules.codecs,
             fragment=fragment,
             optimizer=self._optimizer,
-            bounds=self._describe_slices() if manifest.is_sync else history.clipper,
-            limit=limits.get_limit(manifest, history.logged),
+            bounds=self._describe_slices() if rules.is_sync else history.clipper,
+            limit=limits.get_limit(rules.limit, rules.stages.first, history.logged),
             allowed=self._allowed,
             personal=self._personal,
             num_trainers=len(self._peers),
@@ -524,7 +527,9 @@ class SimulatedSwarm:
             [self._peers[name].experts for name in deltas if name not in self._guests],
             trained_experts={expert for peer in self._peers.values() for expert in peer.experts},
         )
-        limit = limits.next_limit(manifest, history.logged, result.update.magnitude, other_limits)
+        limit = limits.next_limit(
+            rules.limit, rules.stages.first, history.logged, result.update.magnitude, other_limits
+        )
         history.logged = replace(history.logged, limit=limit)
         history.updates.appendleft(result.update.packet)
         history.residual = result.update.residual
@@ -533,17 +538,18 @@ class SimulatedSwarm:
 
     def _describe_slices(self) -> SliceRound:
         declared = {str(name): peer.learner.num_steps for name, peer in self._peers.items()}
-        fractions = participation.capped_step_fractions(self._manifest.outer, declared)
+        fractions = participation.capped_step_fractions(self._rules.aggregation, declared)
         fractions |= dict.fromkeys(self._allowed, 1.0)
         steps = {name: fractions[name] * len(peer.steps) for name, peer in self._peers.items()}
-        progress = (self.num_rounds - 1) / self._manifest.stop.num_sync_rounds
+        num_rounds = self._rules.slices.num_rounds
+        progress = (self.num_rounds - 1) / num_rounds
         total_steps = {name: declared[name] for name in self._peers}
         established = [
             name
             for name, peer in self._peers.items()
             if is_established(map(peer.kept.get, range(1, self.num_rounds)))
         ]
-        return SliceRound(steps, progress, self.is_over, total_steps, established)
+        return SliceRound(steps, progress, self.is_over, total_steps, established, num_rounds)
 
     def _apply(self, fragment: Fragment, result: RoundResult) -> None:
         """Adds the update to the global weights and queues the change to each peer's weights.
@@ -567,22 +573,22 @@ class SimulatedSwarm:
 
 
 def assign_experts(
-    manifest: Manifest, sizes: Mapping[str, int | None], guests: Collection[PeerId] = ()
+    rules: ExpertRules, sizes: Mapping[str, int | None], guests: Collection[PeerId] = ()
 ) -> placement.Placement:
     """Returns the experts of peers that join in this order, and ask for so many or the default.
 
     The members cover all experts, so the guests are placed last.
     """
-    groups = manifest.expert_groups()
+    groups = rules.groups
     shares: dict[PeerId, tuple[int, ...]] = {}
-    if manifest.placement.has_fixed_shares:
+    if rules.has_fixed_shares:
         for index, peer in enumerate(map(PeerId, sizes)):
-            size = manifest.default_share_size(index)
+            size = rules.share_size(index)
             shares[peer] = placement.grow_share((), size, groups, shares.values())
         return shares
 
     def place(peer: PeerId) -> None:
-        size = sizes[peer] or manifest.experts_per_peer
+        size = sizes[peer] or rules.share_size()
         shares[peer] = placement.place(peer, size, groups, shares)
 
     for peer in [PeerId(name) for name in sizes if name not in guests]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from decentra.config import Manifest
+from decentra.config.resolve import resolve
 from decentra.protocol import log, results
 from decentra.simulation.swarm import SimulatedModel, Weights
 
@@ -32,7 +33,7 @@ class Validation:
         peers: Sequence[str],
         held_out_loss: Callable[[str], float | None],
     ) -> None:
-        self._manifest = manifest
+        self._rules = resolve(manifest).slices
         self._model = model
         self._peers = peers
         self._held_out_loss = held_out_loss
@@ -41,7 +42,7 @@ class Validation:
 
     def is_due(self, number: int) -> bool:
         """Returns whether validation is scheduled for the given round."""
-        return results.is_validated(self._manifest, number)
+        return results.is_validated(self._rules, number)
 
     def record(self, number: int) -> None:
         """Records the held-out losses of a round. The model must hold that round's weights."""
@@ -50,7 +51,7 @@ class Validation:
             if loss is not None:
                 self._losses[peer][number] = loss
         has_scores = any(number in self._losses[peer] for peer in self._peers)
-        if has_scores and 0 < number < self._manifest.stop.num_sync_rounds:
+        if has_scores and 0 < number < self._rules.num_rounds:
             fragments = self._model.layout.fragments
             self._weights[number] = {
                 fragment.id: torch.empty(fragment.num_elements) for fragment in fragments
@@ -60,8 +61,8 @@ class Validation:
     def load_result(self) -> log.Result:
         """Selects and returns the best round. Loads its weights unless it is the last round."""
         losses = {peer: self._losses[peer] for peer in self._peers}
-        rounds = range(self._manifest.stop.num_sync_rounds + 1)
-        result = results.choose_result(self._manifest, losses, rounds)
+        rounds = range(self._rules.num_rounds + 1)
+        result = results.choose_result(self._rules, losses, rounds)
         if result.round in self._weights:
             self._model.load(self._weights[result.round])
         return result

@@ -4,7 +4,7 @@ The outer optimizer computes each round's update from the peers' deltas. It has 
 each fragment. A state is keyed by the digest of the weights after its update, so the matching state
 is also found after a restart or a rollback. All methods block.
 
-Other optimizers pass their state from reducer to reducer; see `Manifest.is_reduced_by_peers`.
+Other optimizers pass their state from reducer to reducer; see `peer.reducing.handover`.
 
 Shape suffixes: N is the number of elements in a fragment, and S the number of state vectors.
 """
@@ -14,7 +14,6 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from decentra.config import Manifest
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.vectors import FLOAT_BYTES, read_floats
 from decentra.errors import RejectedPayload
@@ -22,15 +21,15 @@ from decentra.ids import Digest, FragmentId, compute_digest
 from decentra.protocol import serialization
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.fragment_files import OptimizerIndex
-from decentra.storage.retention import make_retention
+from decentra.storage.retention import Retention
 
 NUM_RECENT_STATES = 16  # Rolling back more rounds than this may reset the optimizer.
 
 
-def max_states(manifest: Manifest) -> int:
+def max_states(retention: Retention) -> int:
     """Returns the maximum number of optimizer states that the host keeps per fragment."""
     # The 3 extra states are for the fragment's two checkpoints and for one uncommitted update.
-    return NUM_RECENT_STATES + make_retention(manifest).max_checkpoints() + 3
+    return NUM_RECENT_STATES + retention.max_checkpoints() + 3
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from decentra.config import manifest_from_bytes
+from decentra.config.parse import manifest_from_bytes
 from decentra.errors import ConfigError, IntegrityError
 from decentra.protocol.serialization import from_index
 from decentra.storage.files import Folder, blob_path

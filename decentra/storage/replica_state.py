@@ -72,16 +72,6 @@ class ReplicaState:
     recent_rounds: tuple[RestorePoint, ...] = ()
     checkpoints: tuple[RoundCheckpoint, ...] = ()
 
-    def for_new_host(self, *, is_sync: bool) -> ReplicaState:
-        """Returns the state without the fields that a new host cannot verify during failover.
-
-        A new host starts from a peer's state file. Only the log entries are signed, so a malicious
-        peer could inject weights through unverified fields. `recent_rounds` is kept only in a
-        synchronous run, whose log has a weight digest for every round.
-        """
-        recent_rounds = self.recent_rounds if is_sync else ()
-        return ReplicaState(self.entries, self.files, recent_rounds=recent_rounds)
-
     def without_unapplied_entries(self) -> ReplicaState:
         """Returns the state with the log truncated to the last entry reflected in `files`.
 

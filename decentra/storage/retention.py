@@ -5,7 +5,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from decentra.config import Manifest
+from decentra.config.rules import Rules, SliceRules, WeightRules
+from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.protocol import results
 
 CHECKPOINT_INTERVAL_ROUNDS = (
@@ -21,11 +22,8 @@ COPIES_PER_CHECKPOINT = 2
 EVEN_ROUNDS = 32
 
 
-@dataclass(frozen=True)
 class Retention(ABC):
     """Decides which rounds of a run the host checkpoints, and which checkpoints it keeps."""
-
-    manifest: Manifest
 
     @abstractmethod
     def max_checkpoints(self) -> int:
@@ -40,14 +38,17 @@ class Retention(ABC):
         """Returns at most `max_checkpoints` of these rounds, sorted, including the newest."""
 
 
+@dataclass(frozen=True)
 class SyncRetention(Retention):
     """Keeps the rounds that peers validate, because one of them is selected as the final model."""
 
+    rules: SliceRules
+
     def max_checkpoints(self) -> int:
-        return results.num_validations(self.manifest)
+        return results.num_validations(self.rules)
 
     def needs_checkpoint(self, number: int) -> bool:
-        return number > 0 and results.is_validated(self.manifest, number)
+        return number > 0 and results.is_validated(self.rules, number)
 
     def rounds_to_keep(self, numbers: Collection[int]) -> list[int]:
         retained = sorted(numbers)
@@ -55,15 +56,17 @@ class SyncRetention(Retention):
         return (validated + retained[-1:])[-self.max_checkpoints() :]
 
 
+@dataclass(frozen=True)
 class AsyncRetention(Retention):
     """Keeps checkpoints most densely near the newest round, for a rollback after a loss spike.
 
-    If peers train on their own data rather than a public dataset, the model may overfit, so equally
-    many early checkpoints are kept.
+    With `keeps_early_checkpoints`, equally many early checkpoints are kept.
     """
 
+    rules: WeightRules
+
     def max_checkpoints(self) -> int:
-        checkpoint_bytes = COPIES_PER_CHECKPOINT * max(1, self.manifest.model.size.trainable_bytes)
+        checkpoint_bytes = COPIES_PER_CHECKPOINT * max(1, FLOAT_BYTES * self.rules.num_values)
         return max(MIN_CHECKPOINTS, min(MAX_CHECKPOINTS, int(BUDGET_BYTES / checkpoint_bytes)))
 
     def needs_checkpoint(self, number: int) -> bool:
@@ -73,22 +76,24 @@ class AsyncRetention(Retention):
         retained = sorted(numbers)
         while len(retained) > self.max_checkpoints():
             retained.remove(
-                _select_checkpoint_to_prune(retained, may_overfit=self.manifest.dataset is None)
+                _select_checkpoint_to_prune(
+                    retained, keeps_early=self.rules.keeps_early_checkpoints
+                )
             )
         return retained
 
 
-def make_retention(manifest: Manifest) -> Retention:
+def make_retention(rules: Rules) -> Retention:
     """Returns the retention policy for the run's mode."""
-    return SyncRetention(manifest) if manifest.is_sync else AsyncRetention(manifest)
+    return SyncRetention(rules.slices) if rules.is_sync else AsyncRetention(rules.weights)
 
 
-def _select_checkpoint_to_prune(numbers: list[int], *, may_overfit: bool) -> int:
+def _select_checkpoint_to_prune(numbers: list[int], *, keeps_early: bool) -> int:
     """Returns the checkpoint to prune: the one that leaves the smallest gap on a log scale."""
     newest = numbers[-1]
 
     def position(number: int) -> float:
-        log_from_start = math.log(number + EVEN_ROUNDS) if may_overfit else 0.0
+        log_from_start = math.log(number + EVEN_ROUNDS) if keeps_early else 0.0
         return log_from_start - math.log(newest - number + EVEN_ROUNDS)
 
     gaps = {}

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from decentra.config import Manifest
+from decentra.config.rules import WeightRules
 from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log
@@ -36,9 +36,9 @@ class RoundHistory:
     asynchronous run, the index contains only round 0.
     """
 
-    def __init__(self, manifest: Manifest) -> None:
-        self._manifest = manifest
-        self._rounds = [_HistoricRound({}, manifest.initial_checkpoint, 0)]
+    def __init__(self, rules: WeightRules) -> None:
+        self._rules = rules
+        self._rounds = [_HistoricRound({}, rules.initial, 0)]
 
     @property
     def rounds(self) -> range:
@@ -64,7 +64,7 @@ class RoundHistory:
     def get_files(self, number: int) -> list[Digest]:
         """Returns the digests of a round's updates, or of the initial weights for round 0."""
         if number == 0:
-            return list(self._manifest.initial_checkpoint.values())
+            return list(self._rules.initial.values())
         return [step.update for step in self._rounds[number].steps.values()]
 
     def get_restore_point(self, number: int) -> RestorePoint:
@@ -77,7 +77,7 @@ class RoundHistory:
         """Returns an index of all files needed to rebuild round `number`."""
         rounds = self._rounds[: number + 1]
         fragments = []
-        for fragment, initial in self._manifest.initial_checkpoint.items():
+        for fragment, initial in self._rules.initial.items():
             steps = tuple(
                 historic_round.steps[fragment]
                 for historic_round in rounds
@@ -94,20 +94,20 @@ class RoundHistory:
             steps[update.fragment] = AppliedUpdate(number, update.update, update.weights)
             weights[update.fragment] = update.weights
             total_bytes += update.num_bytes
-        if total_bytes <= self._manifest.rounds.history_bytes:
+        if total_bytes <= self._rules.history_bytes:
             self._rounds.append(_HistoricRound(steps, weights, total_bytes))
 
 
-def read_history(manifest: Manifest, store: LogStore) -> RoundHistory:
+def read_history(rules: WeightRules, store: LogStore) -> RoundHistory:
     """Builds the history from a host's log, up to the first corrupt entry. Blocks.
 
     Signatures are not verified, so callers must check the resulting digests against the verified
     run state (`RunState.get_round_weights`).
     """
-    history = RoundHistory(manifest)
+    history = RoundHistory(rules)
     number = 0
     with suppress(IntegrityError, RejectedPayload):
-        while manifest.is_sync and (batch := store.read(number, ENTRIES_PER_READ)):
+        while rules.history_bytes and (batch := store.read(number, ENTRIES_PER_READ)):
             for signed in batch:
                 previous = number
                 number, _, entry = parse_entry(without_signature(signed))

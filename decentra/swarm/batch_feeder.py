@@ -10,19 +10,18 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from decentra.errors import ConfigError
-from decentra.swarm.allowances import format_allow_argument
 from decentra.swarm.batches import BatchCursor, PrefetchChecker, StepChecker
 from decentra.swarm.counting import StepCounter, get_length
+from decentra.swarm.data_modes import AsyncDataMode, DataMode
 from decentra.swarm.loop_checks import (
     ENDLESS_HINT,
     EPOCHS_HINT,
-    MISSING_TOTAL,
     NO_BATCHES_HINT,
     TOTAL_HINT,
     LoopChecks,
 )
 from decentra.swarm.metrics import PeerMetrics
-from decentra.swarm.order import check_reproducible, shuffling_seed, without_progress_bars
+from decentra.swarm.order import without_progress_bars
 from decentra.swarm.positions import (
     OrderFile,
     PositionFile,
@@ -44,6 +43,9 @@ class BatchFeeder:
         checks: The checks of the loop.
         metrics: Receives the dataset's size and the number of epochs.
         is_private: Whether the loop uses Opacus, whose samples must stay secret.
+
+    Attributes:
+        mode: What depends on the run's mode. `Swarm` sets it once the sidecar has told it the mode.
     """
 
     def __init__(
@@ -56,6 +58,7 @@ class BatchFeeder:
         *,
         is_private: bool,
     ) -> None:
+        self.mode: DataMode = AsyncDataMode()
         self._session = session
         self._counter = counter
         self._plan = plan
@@ -83,7 +86,7 @@ class BatchFeeder:
         """Yields the batches of one call of `Swarm.batches`, which documents the arguments."""
         self._check_loader(loader, num_steps, batches_per_step)
         self._declare_loader(loader, num_steps, batches_per_step)
-        self._check_resumable(loader)
+        self.mode.check_loader(loader, self._batch_cursor, is_open=self._is_in_batches)
         self._plan.wait_for_step()
 
         max_steps, end_step = self._find_end_of_call(num_steps)
@@ -115,9 +118,11 @@ class BatchFeeder:
 
     def check_first_step(self) -> None:
         """Raises ConfigError if the loop has prefetched batches that a restart would skip."""
-        if self._step_checker is not None and self._session.is_sync and self._checks.needs_order:
-            self._prefetch_checker.check_first_step(
-                self._step_checker.batches_per_step, is_exhausted=not self._is_in_batches
+        if self._step_checker is not None:
+            self.mode.check_first_step(
+                self._prefetch_checker,
+                self._step_checker.batches_per_step,
+                is_exhausted=not self._is_in_batches,
             )
 
     def end_step(self) -> None:
@@ -128,9 +133,9 @@ class BatchFeeder:
             # Record the position before this step's changes can be sent in a delta.
             self._positions.write(self._plan.next_step, cursor.position)
         if self._step_checker is not None:
-            self._step_checker.end_step(
-                is_sync=session.is_sync,
-                is_position_computed=self._is_position_computed and self._checks.needs_order,
+            self._step_checker.end_step()
+            self.mode.check_step(
+                self._step_checker, is_position_computed=self._is_position_computed
             )
 
     def _check_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
@@ -172,28 +177,8 @@ class BatchFeeder:
         num_rows = get_length(getattr(without_progress_bars(loader), "dataset", None))
         self._metrics.update(num_rows=self._metrics.stats.num_rows or num_rows)
 
-    def _check_resumable(self, loader: Iterable[object]) -> None:
-        """Raises ConfigError if a sync run could not resume in this loader after a restart."""
-        if not self._session.is_sync or self._session.is_over:
-            return
-        if self._plan.is_total_missing:
-            raise ConfigError(MISSING_TOTAL)
-        data = without_progress_bars(loader)
-        if not self._checks.needs_order or data is self._batch_cursor.data:
-            return
-        check_reproducible(data)
-        if self._is_in_batches and self._batch_cursor.is_inside_pass:
-            raise ConfigError(
-                f"the loop left its previous loader after {self._batch_cursor.index} batches, so "
-                "a restart would resume at the wrong batch. Instead of breaking out of the loop, "
-                "use swarm.batches(loader, num_steps=N). If the order of the batches does not "
-                f"matter, use {format_allow_argument('any_order')}"
-            )
-
     def _open_cursor(self, loader: Iterable[object], batches_per_step: int) -> BatchCursor:
-        if not self._session.is_sync:  # each call begins a new pass
-            self._batch_cursor = BatchCursor(self._batch_cursor.next_epoch)
-        cursor = self._batch_cursor
+        cursor = self._batch_cursor = self.mode.next_cursor(self._batch_cursor)
         cursor.open(loader)
         if self._plan.sync_total_steps is not None and not self._session.is_over:
             # The file name includes the step counts, so changing them invalidates the records.
@@ -243,9 +228,7 @@ class BatchFeeder:
         repeats: bool,
     ) -> Iterator[Batch]:
         """Yields batches from `next_step` for one epoch, or until training ends if `repeats`."""
-        seed = None
-        if self._session.is_sync and not self._is_private:
-            seed = shuffling_seed(cursor.data, self._session.seed, self._session.channel.ranks.rank)
+        seed = self.mode.get_seed(cursor)
         num_batches = get_length(loader)
         num_used = num_batches or 0
         if steps_per_epoch is not None:  # the loop may drop an incomplete last accumulation
@@ -258,11 +241,9 @@ class BatchFeeder:
             self._warn_extra_epoch(cursor)
             epoch = cursor.epoch
             for batch in cursor.iter_remaining_batches(seed):
-                if num_batches and self._session.is_sync:
-                    num_trained = (self._plan.num_trained_steps + 1) * watch.batches_per_step
-                    self._metrics.update(epochs=num_trained / num_batches)
-                elif num_batches:
-                    self._metrics.update(epochs=cursor.epoch + cursor.index / num_batches)
+                if num_batches:
+                    epochs = self.mode.count_epochs(cursor, num_batches, watch.batches_per_step)
+                    self._metrics.update(epochs=epochs)
                 yield batch
                 num_left = num_used - cursor.index
                 if (

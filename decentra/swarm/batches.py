@@ -224,24 +224,27 @@ class StepChecker:
         self.num_pending = num_pending
         self._recent_counts: deque[int] = deque(maxlen=NUM_COMPARED_STEPS)
 
-    def end_step(self, *, is_sync: bool, is_position_computed: bool) -> None:
-        """Resets `num_pending`, and warns if the step did not consume the declared batches.
-
-        Raises:
-            ConfigError: The declared number is wrong, and the position was computed from it.
-        """
-        counts = self._recent_counts
-        counts.append(self.num_pending)
+    def end_step(self) -> None:
+        """Resets `num_pending`, and warns if the step has consumed no batch."""
+        self._recent_counts.append(self.num_pending)
         self.num_pending = 0
-        is_steady = counts.count(counts[-1]) == NUM_COMPARED_STEPS
-        if not counts[-1]:
+        if not self._recent_counts[-1]:
             warnings.warn(
                 "the loop took a step without a new batch from swarm.batches. To count several "
                 "optimizer updates as one step, use Swarm(invite, model, [optimizer]) and call "
                 "swarm.step() after the last one. If a prefetcher wraps swarm.batches, remove it",
                 stacklevel=2,
             )
-        elif is_sync and is_steady and counts[-1] != self.batches_per_step:
+
+    def check_count(self, *, is_position_computed: bool) -> None:
+        """Warns if the recent steps have consumed another number of batches than declared.
+
+        Raises:
+            ConfigError: The declared number is wrong, and the position was computed from it.
+        """
+        counts = self._recent_counts
+        is_steady = counts.count(counts[-1]) == NUM_COMPARED_STEPS
+        if is_steady and counts[-1] not in (0, self.batches_per_step):
             message = (
                 f"this loop consumes {counts[-1]} batches per step. To resume at the right batch "
                 f"after missed rounds, use swarm.batches(..., batches_per_step={counts[-1]})"

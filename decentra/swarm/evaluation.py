@@ -10,8 +10,10 @@ follow from the manifest in a synchronous run, and from `EvaluationSchedule` oth
 """
 
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 
 from decentra.protocol.messages import NO_DIGEST
@@ -45,6 +47,8 @@ class HeldOutLosses:
         has_tried_initial: Whether the initial weights were evaluated, or are unavailable.
         curve: The (round, held-out loss) pair of each evaluation since the last rollback.
         schedule: The schedule of evaluations in an async run.
+        mode: Decides which weights to evaluate. `Swarm` sets it once the sidecar has told it the
+            run's mode.
     """
 
     def __init__(
@@ -56,6 +60,7 @@ class HeldOutLosses:
         self.initial_loss: float | None = None
         self.curve: list[tuple[int, float]] = []
         self.schedule = EvaluationSchedule()
+        self.mode: EvaluationMode = AsyncEvaluation(session, self.schedule)
         self.has_tried_initial = False
         self._session = session
         self._metrics = peer_metrics
@@ -71,7 +76,7 @@ class HeldOutLosses:
     def is_initial_due(self) -> bool:
         """Whether to try `initial_weights`. In a sync run's round 0, `is_due` covers them."""
         session = self._session
-        is_newest = session.is_sync and session.schedule.num_rounds == 0
+        is_newest = self.mode.is_initial(session.schedule.num_rounds)
         is_settled = self.initial_loss is not None or self.has_tried_initial
         return not (is_settled or is_newest or session.is_over)
 
@@ -81,21 +86,13 @@ class HeldOutLosses:
         session = self._session
         if session.ending is not None or session.stop is not None:
             return False
-        if not session.is_sync:
-            return bool(session.end_reason) and session.owes_evaluation
         initial_losses = (self.initial_loss, self._metrics.stats.initial_general_loss)
-        is_known = session.schedule.num_rounds == 0 and initial_losses != (None, None)
-        requested = session.schedule.weights_to_validate
-        return not is_known and requested not in (NO_DIGEST, session.evaluated_weights)
+        return self.mode.is_required(has_initial_losses=initial_losses != (None, None))
 
     @property
     def is_due(self) -> bool:
         """Whether the global model should be evaluated now."""
-        session = self._session
-        if session.is_sync or session.is_over:
-            return self.is_required
-        is_due = self.schedule.is_due(time.monotonic(), session.metrics.get("rounds", 0))
-        return session.channel.ranks.is_true_on_any(is_due)
+        return self.is_required or (not self._session.is_over and self.mode.is_scheduled())
 
     def evaluate(self, measure_loss: Callable[[], float]) -> None:
         """Calls `measure_loss` on each version of the global model whose evaluation is due.
@@ -145,7 +142,7 @@ class HeldOutLosses:
         self.loss = float(held_out_loss)
         peer_metrics.add_held_out_loss(self.loss, self.round)
         self.curve.append((self.round, self.loss))
-        if self.initial_loss is None and self._session.is_sync and not self.round:
+        if self.initial_loss is None and self.mode.is_initial(self.round):
             self.initial_loss = self.loss
 
     def _forget(self) -> None:
@@ -185,6 +182,59 @@ class HeldOutLosses:
             yield has_initial_weights
         if not is_ending:  # the wait would finish the session before that evaluation
             self._wait_for_slice()
+
+
+class EvaluationMode(ABC):
+    """Decides which of the run's weights a trainer evaluates."""
+
+    @abstractmethod
+    def is_initial(self, number: int) -> bool:
+        """Returns whether the weights of this round are known to be the initial ones."""
+
+    @abstractmethod
+    def is_required(self, *, has_initial_losses: bool) -> bool:
+        """Returns whether the run needs the loss of its newest weights."""
+
+    @abstractmethod
+    def is_scheduled(self) -> bool:
+        """Returns whether an evaluation is due that the run does not need."""
+
+
+@dataclass(frozen=True)
+class SyncEvaluation(EvaluationMode):
+    """Evaluates the rounds that the run validates, and no others."""
+
+    session: SidecarSession
+
+    def is_initial(self, number: int) -> bool:
+        return number == 0
+
+    def is_required(self, *, has_initial_losses: bool) -> bool:
+        schedule = self.session.schedule
+        is_known = schedule.num_rounds == 0 and has_initial_losses
+        is_new = schedule.weights_to_validate not in (NO_DIGEST, self.session.evaluated_weights)
+        return is_new and not is_known
+
+    def is_scheduled(self) -> bool:
+        return False
+
+
+@dataclass(frozen=True)
+class AsyncEvaluation(EvaluationMode):
+    """Evaluates the last weights, and earlier ones whenever `schedule` allows."""
+
+    session: SidecarSession
+    schedule: EvaluationSchedule
+
+    def is_initial(self, number: int) -> bool:
+        return False  # Some fragments may have been updated in round 0.
+
+    def is_required(self, *, has_initial_losses: bool) -> bool:
+        return bool(self.session.end_reason) and self.session.owes_evaluation
+
+    def is_scheduled(self) -> bool:
+        is_due = self.schedule.is_due(time.monotonic(), self.session.metrics.get("rounds", 0))
+        return self.session.channel.ranks.is_true_on_any(is_due)
 
 
 class EvaluationSchedule:

@@ -15,6 +15,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from decentra.config import manifest_from_bytes
+from decentra.config.formats import Feature
 from decentra.errors import ConfigError
 from decentra.runs.peer_state import MANIFEST_FILE, POSITIONS_DIR
 from decentra.runtime.ranks import Ranks
@@ -24,7 +25,6 @@ from decentra.swarm.fingerprints import RECORD_BYTES
 from decentra.swarm.order import sample_order
 
 ENTRY_BYTES = 8
-FIRST_FORMAT_WITH_POSITIONS = 13
 
 
 class PositionFile:
@@ -149,7 +149,7 @@ class OrderFile:
 def predates_positions(state_dir: Path, ranks: Ranks) -> bool:
     """Returns whether the run was created by a release that recorded no positions."""
     content = (state_dir / MANIFEST_FILE).read_bytes() if ranks.is_first else b""
-    return manifest_from_bytes(ranks.broadcast_bytes(content)).format < FIRST_FORMAT_WITH_POSITIONS
+    return not manifest_from_bytes(ranks.broadcast_bytes(content)).has(Feature.POSITIONS)
 
 
 def inferred_position(step: int, epoch_batches: int, batches_per_step: int, total: int) -> int:

@@ -33,7 +33,8 @@ from decentra.runtime import activity
 from decentra.swarm.allowances import Allowance, parse_allowances
 from decentra.swarm.batch_feeder import BatchFeeder
 from decentra.swarm.counting import StepCounter
-from decentra.swarm.evaluation import HeldOutLosses
+from decentra.swarm.data_modes import SyncDataMode
+from decentra.swarm.evaluation import HeldOutLosses, SyncEvaluation
 from decentra.swarm.hooks import hidden_hooks
 from decentra.swarm.loop_checks import MISSING_TOTAL, NO_BATCHES_HINT, LoopChecks
 from decentra.swarm.main_guard import check_main_guard
@@ -191,6 +192,7 @@ class Swarm:
         self._plan = StepPlan(self._session, self._counter, total_steps)
         self._evaluations = HeldOutLosses(self._session, self._metrics, self._plan.wait_for_slice)
         self._hooks = ExitStack()
+        self._is_private = is_private
         # Opacus samples each batch anew, and its samples must stay secret, so it has no order.
         needs_order = not is_private and "any_order" not in allowed
         self._checks = LoopChecks(
@@ -405,6 +407,7 @@ class Swarm:
         try:
             with activity.step("waiting for the run's weights and its peers"):
                 self._session.begin()
+                self._choose_mode()
                 has_joined = self._session.ending is None and self._session.stop is None
                 if not self.is_over:  # a peer may rejoin only to report its final validation loss
                     self._plan.wait_for_step()
@@ -608,6 +611,13 @@ class Swarm:
         self._evaluations.evaluate(evaluate)
 
     # Internals.
+
+    def _choose_mode(self) -> None:
+        """Installs the classes of a sync run. The components start with those of an async one."""
+        session = self._session
+        if session.is_sync:
+            self._feeder.mode = SyncDataMode(session, self._plan, self._checks, self._is_private)
+            self._evaluations.mode = SyncEvaluation(session)
 
     def _register_hooks(self) -> None:
         model = self._model.model

@@ -14,9 +14,9 @@ from torch.nn.functional import cross_entropy
 from transformers import TrainingArguments
 from trl import SFTTrainer
 
+from decentra.config.formats import Feature
 from decentra.devices.plan import DevicePlan
 from decentra.ids import compute_digest
-from decentra.protocol.evaluation import FIRST_FORMAT_WITH_FINAL_LOSSES
 from decentra.runtime import activity
 from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.trainer_swarm import TrainerSwarm
@@ -100,7 +100,7 @@ class RecipeSwarmCallback(SwarmCallback):
         self._starts_as_base = manifest.model.has_new_adapter or manifest.is_from_scratch
         is_sensitive = manifest.is_sensitive_to_bits
         self._num_frozen_bits = plan.workload.bits if plan and is_sensitive else None
-        has_id = self._num_held_out_rows and manifest.format >= FIRST_FORMAT_WITH_FINAL_LOSSES
+        has_id = self._num_held_out_rows and manifest.has(Feature.FINAL_LOSSES)
         self._held_out_id = _identify_rows(held_out, manifest.run_id()) if has_id else ""
 
     def measure_earlier_losses(self) -> dict[str, float]:

@@ -25,7 +25,7 @@ lazy from datasets import Dataset
 lazy from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from decentra.config import ColumnMap, Manifest, PeerConfig, RunKind
-from decentra.config.formats import describe_missing_feature
+from decentra.config.formats import Feature
 from decentra.config.peer import NO_EVAL_DATA, EarlierData
 from decentra.config.sft import MAX_SEQUENCE_TOKENS, SFT_BATCH_SIZE, SFT_MAX_LENGTH
 from decentra.data.rows import check_is_one_split
@@ -48,7 +48,6 @@ from decentra.models.hf.attention import check_can_pack, read_eager_attention
 from decentra.models.hf.meta_model import build_meta_model, load_model_config
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, find_tokenizer_differences, load_tokenizer
 from decentra.protocol.auth.invite import is_invite
-from decentra.protocol.evaluation import FIRST_FORMAT_WITH_EARLIER_SETS
 from decentra.runs.cache import (
     cached_manifest,
     missing_files,
@@ -258,8 +257,7 @@ class Run:
                 model's context length and no `max_length` is set.
             IntegrityError: The tokenizer or the chat template exceeds its resource limits.
         """
-        if earlier and self.manifest.format < FIRST_FORMAT_WITH_EARLIER_SETS:
-            reason = describe_missing_feature("earlier validation sets", self.manifest.format)
+        if earlier and (reason := self.manifest.describe_missing(Feature.EARLIER_SETS)):
             raise ConfigError(
                 f"{reason}. Join without --earlier-data and --earlier-eval-data, or ask the "
                 "organiser to continue the model in a new run with 'decentra init --model'"

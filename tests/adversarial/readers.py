@@ -43,9 +43,11 @@ async def check_readers(host: Hosted) -> None:
     host.running.evaluations.sample()
     invite = host.invite()
     observer = await host.admit(invite, "pull", Role.OBSERVER)
-    status = build_status(await observer.client.status(host.state.manifest))
+    status = build_status(await observer.client.status(host.running.manifest))
     check_status(status)
-    summary = page_data.public_summary(host.state, status, total_credit(host.state), "")
+    summary = page_data.public_summary(
+        host.running.manifest, host.state, status, total_credit(host.state), ""
+    )
     check_strict_json(json.dumps(summary))
 
     history = await fetch_history(invite)

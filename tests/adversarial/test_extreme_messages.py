@@ -264,6 +264,7 @@ async def check_page(host: Hosted) -> None:
     running = host.running
     folder = Folder(host.run.host)
     pages = page.serve_host_page(
+        running.manifest,
         running.service,
         running.evaluations,
         folder,
@@ -317,10 +318,10 @@ def test_headline_losses_are_medians_of_trainers_that_are_not_revoked(tmp_path: 
             await until(lambda: sum(bool(peer.counters.loss) for peer in peers.values()) == 4)
 
             client = host.client(token=host.invite().token)
-            status = build_status(await client.status(host.state.manifest))
+            status = build_status(await client.status(host.running.manifest))
             assert (status["loss"], status["held_out_loss"]) == (3.0, 3.0)
             await host.order("revoke", "mallory")
-            status = build_status(await client.status(host.state.manifest))
+            status = build_status(await client.status(host.running.manifest))
             assert (status["loss"], status["held_out_loss"]) == (2.5, 2.5)
 
     run_scenario(scenario())

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentra.averaging import frames, rpc
-from decentra.averaging.client import AveragingClient
+from decentra.averaging.client import AveragingClient, RunStatus
 from decentra.averaging.error_mapping import client_errors
 from decentra.deltas.compression.packet import encode_packet
 from decentra.errors import DecentraError, Refused
@@ -30,7 +30,6 @@ from decentra.monitoring.status import build_status
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log, messages, requests, serialization
 from decentra.protocol.auth.signed_log import SignedLog, sign_entries
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log_encoding import parse_entry
 from decentra.protocol.messages import (
     Counters,
@@ -104,10 +103,15 @@ def test_no_list_of_restore_points_makes_a_rollback_take_another_round(
     coordinator, _ = coordinating.started(coordinating.manifest(), coordinating.ANNA)
     coordinating.merge(coordinator, 1, coordinating.ANNA)
     if any(point.round == 0 for point in stored.points):
-        assert plan_rollback(coordinator.state, stored.points, to_round=0).command.round == 0
+        assert (
+            plan_rollback(
+                coordinator.manifest, coordinator.state, stored.points, to_round=0
+            ).command.round
+            == 0
+        )
         return
     with pytest.raises(Refused, match="does not have round 0"):
-        plan_rollback(coordinator.state, stored.points, to_round=0)
+        plan_rollback(coordinator.manifest, coordinator.state, stored.points, to_round=0)
 
 
 @dataclass
@@ -234,7 +238,7 @@ async def send_valid_packets(scene: Scene, header: DeltaHeader, report: UpdateRe
     await mallory.session.send(Heartbeat(state.number, Counters()))
     layout = host.storage_peer.replica.weights.layout[DENSE]
     values_N = torch.full((layout.num_elements,), 1e-6)
-    packet = encode_packet(layout, values_N, state.manifest.codec_name)
+    packet = encode_packet(layout, values_N, state.rules.codecs.deltas)
 
     def next_delta_id() -> DeltaId:
         newest = state.newest_delta(mallory.key.peer_id, DENSE)
@@ -421,9 +425,14 @@ def test_peers_and_readers_survive_extreme_messages_of_the_host(
                 taken.add(cls)
 
         state = signed_log.state
-        check_status(build_status(RunStatus(state, drawn[SwarmView], drawn[Diagnostics])))
+        check_status(
+            build_status(
+                RunStatus(scene.host.running.manifest, state, drawn[SwarmView], drawn[Diagnostics])
+            )
+        )
         survey = peer_survey._combine(
-            {mallory: peer_survey._Answer(signed_log, drawn[SwarmReport])}
+            scene.host.running.manifest,
+            {mallory: peer_survey._Answer(signed_log, drawn[SwarmReport])},
         )
         check_status(build_status(survey.status))
 

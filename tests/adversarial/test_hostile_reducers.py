@@ -5,17 +5,17 @@ import asyncio
 import pytest
 import torch
 
+from decentra.averaging.client import RunStatus
 from decentra.config import StopSpec
 from decentra.deltas.compression.packet import encode_packet
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import Refused, RejectedPayload
 from decentra.ids import FragmentId, PeerId, compute_digest, get_fragment_module, is_trained
 from decentra.monitoring.status import build_status
-from decentra.protocol import limits, log
+from decentra.protocol import log
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.diagnostics import MIN_JUDGED_DELTAS
 from decentra.protocol.coordination.effects import Effect
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import DeltaId, Diagnostics, IncludedDelta, UpdateReport
 from decentra.protocol.requests import PutUpdates
 from tests.sim import hostile
@@ -25,6 +25,7 @@ from tests.support.coordinating import (
     DENSE,
     HOST,
     entries_in,
+    first_limit,
     manifest,
     report,
     started,
@@ -122,20 +123,20 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
         assert committed(submit(coordinator, update))
         return fragment
 
-    limit = limits.first_limit(rules)
+    limit = first_limit(rules)
     for sequence_number in range(1, 30):
         for peer in HONEST:
             step(peer, sequence_number, USUAL)
         fragment = step(MALLORY, sequence_number, limit)
         limit = coordinator.state.fragment_states[fragment].limit
-    assert limit.ratio_to(limits.first_limit(rules)) <= 1
+    assert limit.ratio_to(first_limit(rules)) <= 1
 
 
 def test_the_limit_does_not_grow_once_the_run_is_stopping() -> None:
     rules = manifest()
     rules = rules.model_copy(update={"stop": StopSpec(rounds=1), "sft": SFT_ARGUMENTS})
     coordinator, _ = started(rules, MALLORY)
-    seen = [limits.first_limit(rules)]
+    seen = [first_limit(rules)]
     for sequence_number in (1, 2):
         update = report(coordinator, sequence_number, MALLORY, magnitude=seen[-1])
         assert committed(submit(coordinator, update))
@@ -165,7 +166,11 @@ def test_status_names_a_peer_whose_deltas_are_clipped() -> None:
         )
         submit(coordinator, report(coordinator, number, included=included))
     diagnostics = Diagnostics(clipped=coordinator.clipping.fractions())
-    status = build_status(RunStatus(coordinator.state, coordinator.views.complete(), diagnostics))
+    status = build_status(
+        RunStatus(
+            coordinator.manifest, coordinator.state, coordinator.views.complete(), diagnostics
+        )
+    )
     assert "mallory (100%)" in status["clipping"]
     assert "anna" not in status["clipping"]
 

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from decentra.config import Manifest, parse_config
+from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment, Slot, build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
@@ -178,7 +179,14 @@ def test_a_trainer_that_ignores_its_turn_gains_no_weight_by_fresher_deltas() -> 
     for senders in (deltas, [MALLORY], [MALLORY], [MALLORY]):
         clipper.record_round(senders)
     discounting = MANIFEST.model_copy(update={"format": 13})
-    current = Round(discounting, FRAGMENT, Mean(), clipper, active_fraction=0.25)
+    current = Round(
+        resolve(discounting).aggregation,
+        resolve(discounting).codecs,
+        FRAGMENT,
+        Mean(),
+        clipper,
+        active_fraction=0.25,
+    )
     weights = {delta.weight(0) for delta in reduce_round(current, deltas).deltas.values()}
     assert weights == {NUM_TOKENS / 4}
 
@@ -186,7 +194,14 @@ def test_a_trainer_that_ignores_its_turn_gains_no_weight_by_fresher_deltas() -> 
 def test_a_slow_majority_does_not_get_the_fast_trainers_clipped() -> None:
     slow = {PeerId(f"slow-{n}"): as_delta(0.4 * (COMMON_N + noise(n + 10)), 400) for n in range(9)}
     deltas = honest_deltas() | slow | {MALLORY: as_delta(100 * noise(9))}
-    current = Round(MANIFEST, FRAGMENT, Mean(), Clipper(FRAGMENT), slow={*slow, MALLORY})
+    current = Round(
+        resolve(MANIFEST).aggregation,
+        resolve(MANIFEST).codecs,
+        FRAGMENT,
+        Mean(),
+        Clipper(FRAGMENT),
+        slow={*slow, MALLORY},
+    )
     counted = reduce_round(current, deltas).deltas
     assert {(counted[peer].weight(0), counted[peer].kept(0)) for peer in HONEST} == {(1000, 1)}
     assert counted[MALLORY].kept(0) < 0.02, "claiming to be slow lifts no bound"

@@ -7,16 +7,17 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from decentra.averaging.client import RunStatus
 from decentra.config import Manifest, PeerConfig
+from decentra.config.resolve import resolve
 from decentra.errors import Refused, Revoked
 from decentra.ids import short
 from decentra.monitoring.status import build_status
 from decentra.protocol.auth.credentials import get_token
 from decentra.protocol.auth.keys import Keypair
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import Diagnostics, Hello, PeerView, Role, SwarmView
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.names import Subject, SubjectKind, candidates, skeleton
-from decentra.protocol.run_state import RunState
 from tests.support.hosting import hosted, new_run, run_scenario
 
 PEER = Keypair.from_seed(bytes(32)).peer_id
@@ -100,6 +101,7 @@ def test_names_that_contain_the_ids_of_others_are_not_expanded_in_the_status() -
         name = " ".join([short(next_peer)] * 7)
         views.append(PeerView(peer, name, Role.TRAINER, is_live=True))
     diagnostics = Diagnostics(reason=f"waits for {short(peers[0])}")
-    state = RunState(Manifest(name="run"))
-    status = build_status(RunStatus(state, SwarmView(tuple(views)), diagnostics))
+    run = Manifest(name="run")
+    state = new_run_state(resolve(run))
+    status = build_status(RunStatus(run, state, SwarmView(tuple(views)), diagnostics))
     assert status["waits_for"] == f"waits for {views[0].name}"

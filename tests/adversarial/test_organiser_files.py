@@ -12,6 +12,7 @@ import torch
 from huggingface_hub import constants
 
 from decentra.config import ADAPTER, Manifest, manifest_from_bytes
+from decentra.config.resolve import resolve
 from decentra.deltas.fragments.layout import pack_layout, unpack_layout
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
@@ -261,7 +262,7 @@ def test_a_layout_is_no_larger_than_announced(
 ) -> None:
     layout_file = pack_layout([("a", shape, ModuleId(module))], {})
     with pytest.raises(IntegrityError, match="manifest"):
-        unpack_layout(layout_file, honest.manifest())
+        unpack_layout(layout_file, resolve(honest.manifest()))
 
 
 def test_empty_tensors_do_not_make_a_layout_large(honest: RunDir) -> None:
@@ -269,7 +270,9 @@ def test_empty_tensors_do_not_make_a_layout_large(honest: RunDir) -> None:
     model = manifest.model.model_copy(update={"num_experts": 4096})
     tensors = [(str(number), (4096, 0), ModuleId("experts")) for number in range(257)]
     with pytest.raises(IntegrityError, match=r"expected at most \d+ tensors"):
-        unpack_layout(pack_layout(tensors, {}), manifest.model_copy(update={"model": model}))
+        unpack_layout(
+            pack_layout(tensors, {}), resolve(manifest.model_copy(update={"model": model}))
+        )
 
 
 def test_the_name_of_a_fragment_does_not_fill_memory() -> None:

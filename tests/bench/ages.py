@@ -25,6 +25,7 @@ from typing import Any
 from decentra.averaging.frames import pack_frames
 from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
+from decentra.config.resolve import resolve
 from decentra.errors import HostBusy, Refused
 from decentra.host.service import service_identity
 from decentra.ids import PeerId, compute_digest
@@ -89,7 +90,7 @@ def open_service(run: RunDir) -> Service:
     run.host.mkdir(exist_ok=True)
     identity = service_identity(run, run.manifest())
     service = Service(
-        manifest=run.manifest(),
+        rules=resolve(run.manifest()),
         trust=identity.chain,
         certificate=identity.signed_certificate,
         key=identity.service_key,

@@ -28,6 +28,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from decentra.config import Manifest
+from decentra.config.resolve import resolve
 from decentra.data.domains import read_embedded_domain
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.flatten import flatten, get_slot_rows, slot_views
@@ -132,7 +133,9 @@ def decoded_delta(
     delta = {name: torch.zeros(shape) for name, shape in run.layout.shapes.items()}
     for fragment in run.layout.fragments:
         change_N = flatten(after, fragment) - flatten(before, fragment)
-        packet = encode_packet(fragment, change_N, get_delta_codec(fragment, run.manifest))
+        packet = encode_packet(
+            fragment, change_N, get_delta_codec(fragment, resolve(run.manifest).codecs)
+        )
         for slot, values in slot_views(decode_packet(packet, fragment).dense(), fragment):
             get_slot_rows(delta[slot.name], slot).copy_(values)
     return delta

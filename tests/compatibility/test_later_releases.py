@@ -12,7 +12,12 @@ import msgpack
 import pytest
 
 from decentra.config import manifest_from_bytes
-from decentra.config.formats import CURRENT_FORMAT, SUPPORTED_FORMATS
+from decentra.config.formats import (
+    CURRENT_FORMAT,
+    SUPPORTED_FORMATS,
+    check_protocol,
+    protocol_number,
+)
 from decentra.errors import ExitCode, VersionMismatch
 from decentra.ids import compute_digest
 from decentra.protocol.auth import invite as invites
@@ -20,7 +25,6 @@ from decentra.protocol.auth.credentials import TOKEN_KIND, get_token, signature_
 from decentra.protocol.auth.keys import load_key
 from decentra.protocol.auth.signed_log import LOG_KIND
 from decentra.protocol.log_encoding import parse_link, without_signature
-from decentra.protocol.version import check_protocol, protocol_number
 from decentra.runs.run_dir import RunDir
 from decentra.storage.files import Folder
 from decentra.storage.log_store import LogStore

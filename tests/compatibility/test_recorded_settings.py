@@ -7,7 +7,7 @@ import pytest
 
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.config.formats import IMPLIED
-from decentra.config.stages import StageSpec
+from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import fingerprint
 from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import compute_digest
@@ -20,7 +20,7 @@ from tests.support.pretrained import pretrained
 
 def resolved(manifest: Manifest) -> dict[str, object]:
     return {
-        "decay": StageSpec.from_manifest(manifest).lr_decay,
+        "decay": resolve(manifest).stages.first.lr_decay,
         "floor": manifest.inner.floor_fraction,
         "min_epoch_steps": manifest.inner.min_epoch_steps,
         "codec": manifest.codec_name,

@@ -17,7 +17,7 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from decentra.averaging import frames
 from decentra.config import Manifest
-from decentra.config.formats import CURRENT_FORMAT
+from decentra.config.formats import CURRENT_FORMAT, protocol_number
 from decentra.gossip import messages as gossip
 from decentra.pb import averaging_pb2
 from decentra.protocol import log, serialization
@@ -31,7 +31,6 @@ from decentra.protocol.auth.credentials import (
 )
 from decentra.protocol.messages import Hello
 from decentra.protocol.requests import SwarmReport
-from decentra.protocol.version import protocol_number
 from decentra.storage.contacts import Contact
 
 PROTO = Path(__file__).parents[2] / "proto"

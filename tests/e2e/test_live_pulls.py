@@ -4,7 +4,8 @@ import pytest
 from torch import nn
 
 from decentra import Swarm
-from decentra.protocol.run_state import RunState
+from decentra.config.resolve import resolve
+from decentra.protocol.modes import new_run_state
 from decentra.runs.exporting import newest_weights
 from decentra.runs.run_dir import RunDir
 from tests.support.in_process import decentra
@@ -30,7 +31,7 @@ MODES = {
 
 
 def weights_by_round(run):
-    state = RunState(run.manifest())
+    state = new_run_state(resolve(run.manifest()))
     weights = {}
     for logged in read_log(run):
         state.apply(logged.number, logged.entry)

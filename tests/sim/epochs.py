@@ -86,7 +86,7 @@ def check_coverage(world: World, *, may_miss: Collection[PeerId] = ()) -> None:
             assert abs(fraction - expected) < TOLERANCE, story
         assert peer in may_miss or reported == [1] * state.num_rounds, story
 
-        steps = range(machine.total_steps * state.num_rounds // state.manifest.stop.num_sync_rounds)
+        steps = range(machine.total_steps * state.num_rounds // state.rules.slices.num_rounds)
         covered = fmean([measured[machine.trainer.data.slice_of(step)] for step in steps] or [1])
         coverage = participation.coverage(state, peer)
         assert abs(coverage - covered) < TOLERANCE, f"{story}, which is not {coverage:.3f}"

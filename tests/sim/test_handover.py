@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import torch
 
-from decentra.config.manifest import MOMENTUM_OPTIMIZERS, STATELESS_OPTIMIZERS
+from decentra.config.resolve import MOMENTUM_OPTIMIZERS, STATELESS_OPTIMIZERS, resolve
 from decentra.deltas.compression.packet import decode_packet, max_packet_bytes
 from decentra.deltas.outer.optimizers import BUILT_IN, make_outer_optimizer
 from decentra.deltas.outer.round import Round, SliceRound
@@ -168,6 +168,12 @@ async def test_momentum_and_residual_change_reducers_together() -> None:
 @pytest.mark.parametrize("num_bytes", [1, 100, 10_000])
 def test_a_malformed_state_is_ignored(num_bytes: int) -> None:
     run = small_run(outer=NESTEROV)
-    optimizer = make_outer_optimizer(run.manifest)
-    current = Round(run.manifest, run.layout[DENSE], optimizer, SliceRound({}, 0, is_last=False))
+    optimizer = make_outer_optimizer(resolve(run.manifest).aggregation)
+    current = Round(
+        resolve(run.manifest).aggregation,
+        resolve(run.manifest).codecs,
+        run.layout[DENSE],
+        optimizer,
+        SliceRound({}, 0, is_last=False),
+    )
     assert with_reducer_state(current, bytes(num_bytes)) is current

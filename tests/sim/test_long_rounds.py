@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from decentra.averaging.client import RunStatus
 from decentra.deltas.compression.packet import decode_packet
 from decentra.errors import Refused
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol import log
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import Diagnostics
 from tests.sim.clock import on_virtual_time
 from tests.sim.invariants import check_final_weights
@@ -77,7 +77,7 @@ async def start_unequal_run(*, is_trusted: bool) -> World:
 def status_of(world: World) -> RunReport:
     coordinator = world.coordinator
     diagnostics = Diagnostics(clipped=coordinator.clipping.fractions())
-    run = RunStatus(coordinator.state, coordinator.views.complete(), diagnostics)
+    run = RunStatus(world.manifest, coordinator.state, coordinator.views.complete(), diagnostics)
     return build_status(run, run_dir=Path("my-run"))
 
 

@@ -5,10 +5,10 @@ import math
 
 import pytest
 
+from decentra.averaging.client import RunStatus
 from decentra.ids import PeerId
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
-from decentra.protocol.coordination.views import RunStatus
 from tests.sim.clock import on_virtual_time
 from tests.sim.epochs import hosted, join
 from tests.sim.small_run import ANNA, BEN, CLEO
@@ -17,7 +17,7 @@ from tests.sim.world import World, start_run
 
 
 def status_of(world: World) -> RunReport:
-    return build_status(RunStatus(world.state, *world.service.status()))
+    return build_status(RunStatus(world.manifest, world.state, *world.service.status()))
 
 
 def set_drift(world: World, drift: float, *peers: PeerId) -> None:

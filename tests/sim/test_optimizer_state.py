@@ -7,7 +7,9 @@ import asyncio
 
 import pytest
 
+from decentra.config.resolve import resolve
 from decentra.storage.optimizer_states import OptimizerStates, max_states
+from decentra.storage.retention import make_retention
 from tests.sim.clock import on_virtual_time
 from tests.sim.epochs import hosted, join, measure_slices
 from tests.sim.small_run import ANNA, BEN, HOST
@@ -68,12 +70,14 @@ async def test_a_new_host_says_that_it_lacks_the_momentum() -> None:
 @on_virtual_time
 async def test_in_format_13_only_the_host_reduces_and_it_keeps_few_states() -> None:
     world = await start_run(ANNA, BEN, outer={"optimizer": "nesterov"}, run_format=13)
-    await world.until_rounds(2 * max_states(world.manifest))
+    await world.until_rounds(2 * max_states(make_retention(resolve(world.manifest))))
     fragments = world.state.fragment_states.values()
     assert {fragment.reducer for fragment in fragments} == {HOST}
     disk = world.machines[HOST].disk
     for fragment in world.state.fragment_states:
         assert (
-            0 < len(OptimizerStates(disk, disk).get_index(fragment)) <= max_states(world.manifest)
+            0
+            < len(OptimizerStates(disk, disk).get_index(fragment))
+            <= max_states(make_retention(resolve(world.manifest)))
         )
     assert "optimizer-state-lost" not in [event.name for event in world.events]

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from decentra.averaging.client import RunStatus
 from decentra.monitoring.status import build_status
 from decentra.protocol import lineage
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import Role
 from decentra.storage.replica_state import STATE_FILE, read_replica_state
 from tests.sim.clock import on_virtual_time
@@ -39,7 +39,7 @@ def kept_rounds(world: World) -> list[int]:
 
 
 def warnings_of(world: World) -> dict[str, str]:
-    return build_status(RunStatus(world.state, *world.service.status()))["warnings"]
+    return build_status(RunStatus(world.manifest, world.state, *world.service.status()))["warnings"]
 
 
 @pytest.mark.parametrize("is_sync", [False, True], ids=["async", "sync"])

@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
+from decentra.config.resolve import resolve
 from decentra.errors import Refused
 from decentra.host.rollback_plan import RollbackPlan, plan_rollback, round_before
 from decentra.protocol import log, serialization
 from decentra.protocol.messages import RestorePoints, Role
-from decentra.protocol.run_state import RunState
+from decentra.protocol.modes import new_run_state
 from decentra.runs.coverage import report_coverage
 from decentra.storage.fragment_store import MAX_UPDATES_PER_CHECKPOINT
 from tests.sim.clock import on_virtual_time
@@ -28,7 +29,7 @@ async def plan(world: World, to_round: int = 0, before_peer: str = "") -> Rollba
     entries = [each for each in world.entries() if each.number in world.log_store.entries]
     if before_peer:
         to_round = round_before(world.manifest, entries, stored.points, before_peer)
-    return plan_rollback(world.state, stored.points, to_round)
+    return plan_rollback(world.manifest, world.state, stored.points, to_round)
 
 
 async def roll_back(world: World, planned: RollbackPlan) -> None:
@@ -174,7 +175,7 @@ async def test_a_mixture_goes_back_to_an_old_round_with_a_lower_learning_rate() 
     assert old.point.round < MAX_UPDATES_PER_CHECKPOINT
 
     discarded = world.agent(HOST).handler.checkpoints()[-3]
-    expected = RunState(world.manifest)
+    expected = new_run_state(resolve(world.manifest))
     for logged in world.entries():
         if expected.num_rounds < old.point.round:
             expected.apply(logged.number, logged.entry)

@@ -7,6 +7,7 @@ from itertools import pairwise
 import pytest
 
 from decentra.averaging.admin_commands import encode_stage_command
+from decentra.config.resolve import resolve
 from decentra.errors import IntegrityError, Refused
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.auth.signed_log import SignedLog, sign_entries
@@ -95,18 +96,20 @@ async def test_an_extension_warms_up_and_the_host_keeps_the_finished_weights(
 @on_virtual_time
 async def test_only_the_run_key_starts_a_stage_and_only_once() -> None:
     world = await start_run(ANNA, sft=SFT)
-    forged = next_stage(world.state, Keypair.from_seed(bytes([1] * 32)), learning_rate=0.1)
+    forged = next_stage(
+        world.manifest, world.state, Keypair.from_seed(bytes([1] * 32)), learning_rate=0.1
+    )
     with pytest.raises(Refused, match="run key"):
         await world.order("stage", encode_stage_command(forged))
 
-    old = next_stage(world.state, RUN_KEY, learning_rate=0.1)
+    old = next_stage(world.manifest, world.state, RUN_KEY, learning_rate=0.1)
     await world.order("stage", encode_stage_command(old))
     await world.start_stage(learning_rate=0.002)
     with pytest.raises(Refused, match="has changed"):
         await world.order("stage", encode_stage_command(old))
 
     # A hostile host writes a stage with its own key, or repeats an old one.
-    signed_log = SignedLog(world.manifest, world.new_trust())
+    signed_log = SignedLog(resolve(world.manifest), world.new_trust())
     signed_log.extend(world.service.signed_log.tail)
     sign = partial(sign_entries, world.host.key, world.manifest.run_id(), signed_log.position)
     with pytest.raises(IntegrityError, match="not signed with the run key"):

@@ -16,7 +16,9 @@ from typing import Any
 from decentra.averaging.admin_commands import encode_stage_command
 from decentra.averaging.rollbacks import RollbackCommand
 from decentra.averaging.service import Service
+from decentra.config.resolve import resolve
 from decentra.errors import DecentraError, RunOver, Superseded, Unreachable
+from decentra.host.take_over import verifiable_state
 from decentra.ids import MAX_EXPERTS, FragmentId, PeerId, compute_digest
 from decentra.models.moe.packing import pack_fragment
 from decentra.models.new_adapter import new_adapter_vector
@@ -292,7 +294,7 @@ class World:
             return job(*args)
 
         service = Service(
-            manifest=self.manifest,
+            rules=resolve(self.manifest),
             trust=self.new_trust(),
             certificate=host.certificate(self.manifest.run_id()),
             key=host.key,
@@ -364,7 +366,7 @@ class World:
         """Orders a stage, given the fields of `StageRequest`. Raises like `order`."""
         if self.service is None:
             raise Unreachable("the host is down")
-        staged = next_stage(self.state, RUN_KEY, **request)
+        staged = next_stage(self.manifest, self.state, RUN_KEY, **request)
         return await self.order("stage", encode_stage_command(staged))
 
     def backup(self) -> Backup:
@@ -392,7 +394,7 @@ class World:
         state = read_replica_state(disk)
         if state is None or len(state.files) < len(self.layout.fragments):
             return False
-        signed_log = SignedLog(self.manifest, self.new_trust())
+        signed_log = SignedLog(resolve(self.manifest), self.new_trust())
         first = signed_log.extend(state.entries).entries[0].position.number
 
         peer = PeerId(f"host{len(self.hosts) + 1}")
@@ -401,7 +403,7 @@ class World:
         self.log_store.append(state.entries, first=first)
         self.machines[peer] = Machine(peer, Role.STORAGE, self.step_s)
         self.machines[peer].disk.files = dict(disk.files)
-        state = state.for_new_host(is_sync=self.manifest.is_sync)
+        state = verifiable_state(state, self.manifest)
         self.machines[peer].disk.files[STATE_FILE] = state.to_bytes()
         self.start_host()
         return True
@@ -499,7 +501,7 @@ class World:
             cpu_s=lambda: 0.0,  # real time would make a seed's history vary
         )
         agent = Agent(
-            self.manifest,
+            resolve(self.manifest),
             self.layout,
             hello,
             ports,

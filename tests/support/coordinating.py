@@ -5,12 +5,22 @@ from dataclasses import replace
 from typing import Any
 
 from decentra.config import AdmissionSpec, Manifest, ModelSpec, PlacementSpec, RoundSpec
+from decentra.config.resolve import resolve
+from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.ids import FragmentId, PeerId, expert_module
-from decentra.protocol import log
+from decentra.protocol import limits, log
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect, Write
-from decentra.protocol.messages import DeltaId, Hello, IncludedDelta, Role, Term, UpdateReport
+from decentra.protocol.messages import (
+    DeltaId,
+    Hello,
+    IncludedDelta,
+    Role,
+    Term,
+    UpdateReport,
+)
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.run_state import RunState
 from tests.support.digests import fake_digest
 
@@ -22,6 +32,20 @@ CLEO = PeerId("cleo")
 DORA = PeerId("dora")
 INITIAL_WEIGHTS = fake_digest("0")
 TRUSTED = log.Rights(is_trusted=True)
+
+
+class PlayedCoordinator(Coordinator):
+    """A coordinator together with the manifest, which reports need and the core does not have."""
+
+    def __init__(self, manifest: Manifest, now: float) -> None:
+        super().__init__(resolve(manifest), now)
+        self.manifest = manifest
+
+
+def first_limit(rules: Manifest) -> Magnitude | None:
+    """Returns the limit on the first update of an asynchronous run."""
+    resolved = resolve(rules)
+    return limits.first_limit(resolved.limit, resolved.stages.first)
 
 
 def manifest(
@@ -57,9 +81,9 @@ def with_shares(
     return rules.model_copy(update={"initial_checkpoint": initial_checkpoint})
 
 
-def started(rules: Manifest, *trainers: str) -> tuple[Coordinator, list[Effect]]:
+def started(rules: Manifest, *trainers: str) -> tuple[PlayedCoordinator, list[Effect]]:
     """Starts a run at time 0. Its host and these trainers are present."""
-    coordinator = Coordinator(rules, 0.0)
+    coordinator = PlayedCoordinator(rules, 0.0)
     effects = begin_term(coordinator, 1)
     for name in trainers:
         effects += greet(coordinator, PeerId(name))
@@ -154,7 +178,7 @@ def entries_in(effects: Iterable[Effect]) -> list[log.Entry]:
 
 def folded(rules: Manifest, entries: Iterable[log.Entry], first_number: int = 1) -> RunState:
     """Returns the state after consecutive entries that begin with a snapshot."""
-    state = RunState(rules)
+    state = new_run_state(resolve(rules))
     for number, entry in enumerate(entries, first_number):
         state.apply(number, entry)
     return state
@@ -175,9 +199,9 @@ class Disk:
         first = max(index for index, entry in enumerate(entries) if isinstance(entry, log.Snapshot))
         return folded(rules, entries[first:], first + 1)
 
-    def restart(self, rules: Manifest, now: float) -> Coordinator:
+    def restart(self, rules: Manifest, now: float) -> PlayedCoordinator:
         """Returns the coordinator of a new term on this log. Only the host is present."""
-        coordinator = Coordinator(rules, now)
+        coordinator = PlayedCoordinator(rules, now)
         coordinator.load(self.read(rules))
         self.store(begin_term(coordinator, coordinator.state.term.start + 1, now))
         return coordinator

@@ -11,14 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from decentra import Swarm
-from decentra.averaging.client import AveragingClient
+from decentra.averaging.client import AveragingClient, RunStatus
 from decentra.host.admin_client import AdminClient
 from decentra.monitoring.status import build_status
 from decentra.protocol import delta_status, log
 from decentra.protocol.auth.credentials import Token, TrustChain, get_token
 from decentra.protocol.auth.invite import Invite, parse_invite
 from decentra.protocol.auth.keys import Keypair
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log_encoding import HashChain, parse_link, without_signature
 from decentra.protocol.names import Subject, SubjectKind
 from decentra.runs.reading.sources import HostOrPeers

@@ -394,7 +394,7 @@ async def join(attack: Attack, invite: Invite, args: argparse.Namespace) -> list
     for number, role in enumerate(roles):
         key_file = args.folder / f"{number}.key"
         key = load_or_create_key(key_file)
-        contents = Contents(key, role, invite.token, state, fragment, entries)
+        contents = Contents(key, role, invite.token, invite.run_id, state, fragment, entries)
         contents.makes_keys = not args.same_invite
         callers.append(Caller(contents, key_file, b"", rpc.make_metadata(token=invite.token)))
     # Rounds wait for half of the trainers, so more would stop them without any flood.

@@ -23,6 +23,7 @@ from decentra.averaging.frames import PEER_MESSAGES_BY_TAG, UPLOADS_BY_TAG
 from decentra.deltas.compression.packet import encode_packet
 from decentra.deltas.fragments.layout import Fragment
 from decentra.gossip.messages import REQUESTS
+from decentra.ids import RunId
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import serialization
 from decentra.protocol.auth.credentials import Command, Join, sign_statement
@@ -163,6 +164,7 @@ class Contents:
         key: Signs them.
         role: One of `ROLES`.
         token: That of its invite.
+        run_id: The run's id.
         state: The run when the attack began.
         fragment: The run's largest fragment.
         signed_entries: The beginning of the run's log.
@@ -173,6 +175,7 @@ class Contents:
     key: Keypair
     role: str
     token: bytes
+    run_id: RunId
     state: RunState
     fragment: Fragment
     signed_entries: Sequence[bytes] = ()
@@ -202,7 +205,7 @@ class Contents:
 
     def hello(self) -> bytes:
         """Returns the first frame of a stream. It asks for other experts than the last one."""
-        num_experts = self.state.manifest.model.num_experts
+        num_experts = self.state.rules.experts.num_experts
         first = next(self._numbers)
         hello = Hello(
             self.key.peer_id,
@@ -235,7 +238,7 @@ class Contents:
                 data_size=DataSize(num_rows=number, num_steps=1000),
             )
         if cls is GetBlob:
-            return GetBlob(self.state.manifest.initial_checkpoint[fragment], fragment)
+            return GetBlob(self.state.rules.weights.initial[fragment], fragment)
         if cls is GetLog:
             return GetLog(LogPosition())
         if cls is PutDeltas:
@@ -256,7 +259,7 @@ class Contents:
 
     @cached_property
     def _packet(self) -> bytes:
-        codec = self.state.manifest.get_codec(self.fragment.module)
+        codec = self.state.rules.codecs.for_module(self.fragment.module)
         return encode_packet(self.fragment, 1e-3 * torch.randn(self.fragment.num_elements), codec)
 
     @property
@@ -271,11 +274,7 @@ class Contents:
         )
 
     def _sign(self, key: Keypair, statement: Any) -> bytes:
-        return sign_statement(key, self._run_id, statement, time.time() + limits.STATEMENT_TTL_S)
-
-    @cached_property
-    def _run_id(self) -> str:
-        return self.state.manifest.run_id()
+        return sign_statement(key, self.run_id, statement, time.time() + limits.STATEMENT_TTL_S)
 
 
 def frame_of(*messages: Any) -> bytes:

@@ -1,5 +1,6 @@
 """A coordinator of a run on a public dataset, with members and guests. Tests write its commits."""
 
+from decentra.averaging.client import RunStatus
 from decentra.config import DatasetSpec, Manifest, ModelSpec, OuterSpec, StopSpec
 from decentra.config.sections import ModelSize
 from decentra.deltas.verdicts import Verdict
@@ -10,7 +11,6 @@ from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol import log
 from decentra.protocol.coordination.admission import Applicant
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log_encoding import NumberedEntry
 from decentra.protocol.messages import Counters, Diagnostics, Heartbeat, Role
 from decentra.runs.exporting.credit import Credit, CreditHistory, total_credit
@@ -107,11 +107,13 @@ class GuestRun:
         coordinator.commit(0.0)
         clipped = coordinator.clipping.fractions()
         diagnostics = Diagnostics(coordinator.waits_for(0.0), clipped=clipped)
-        return build_status(RunStatus(self.state, coordinator.views.complete(), diagnostics))
+        return build_status(
+            RunStatus(coordinator.manifest, self.state, coordinator.views.complete(), diagnostics)
+        )
 
     def credit(self, num_rounds: int | None = None) -> Credit | None:
         """Replays the log, and returns the credit of a round, by default the newest."""
-        history = CreditHistory(self.state.manifest)
+        history = CreditHistory(self.state.rules)
         for logged in self.entries:
             history.add(logged.number, logged.entry)
         return history.get_credit(history.newest_round if num_rounds is None else num_rounds)
@@ -120,6 +122,7 @@ class GuestRun:
         self, curves: RunCurves | None = None, public_invite: str = "", host_invite: str = ""
     ) -> PageSource:
         return PageSource(
+            manifest=self.coordinator.manifest,
             state=self.state,
             get_status=self.status,
             get_curves=lambda: curves or {},

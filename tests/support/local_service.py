@@ -15,6 +15,7 @@ from decentra.averaging.server import AveragingServer, ServiceIdentity
 from decentra.averaging.service import Service
 from decentra.averaging.tls import create_tls
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
+from decentra.config.resolve import resolve
 from decentra.errors import Refused
 from decentra.ids import Digest, FragmentId, PeerId, Principal
 from decentra.protocol.auth.credentials import (
@@ -185,7 +186,7 @@ class LocalService:
         host_peer = loop.create_future()
         host_peer.set_result(self.host_peer)
         service = Service(
-            manifest=self.manifest,
+            rules=resolve(self.manifest),
             trust=self.trust,
             certificate=self.certificate(),
             key=SERVICE_KEY,

@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from decentra.config import Manifest
+from decentra.config.resolve import resolve
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.outer.clipping import Clipper, WeightedDelta
 from decentra.deltas.outer.encoding import EncodedUpdate
@@ -17,7 +18,9 @@ from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
 def round_of(manifest: Manifest, fragment: Fragment) -> Round:
     """Returns a first round without epochs and without a limit."""
     clipper = Clipper(fragment, manifest.outer.max_weight)
-    return Round(manifest, fragment, make_outer_optimizer(manifest), clipper)
+    rules = resolve(manifest)
+    optimizer = make_outer_optimizer(rules.aggregation)
+    return Round(rules.aggregation, rules.codecs, fragment, optimizer, clipper)
 
 
 def job_of(

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from decentra.config import Manifest
 from decentra.host.stage_plan import StageRequest, plan_stage
 from decentra.protocol import log
 from decentra.protocol.auth.keys import Keypair
@@ -9,7 +10,7 @@ from decentra.protocol.auth.signed_log import sign_stage
 from decentra.protocol.run_state import RunState
 
 
-def next_stage(state: RunState, run_key: Keypair, **request: Any) -> log.Staged:
+def next_stage(manifest: Manifest, state: RunState, run_key: Keypair, **request: Any) -> log.Staged:
     """Returns the entry for a request, which has the fields of `StageRequest`."""
-    stage = plan_stage(state, StageRequest(**request), state.learning_rate)
-    return sign_stage(run_key, state.manifest.run_id(), stage)
+    stage = plan_stage(manifest.inner, state, StageRequest(**request), state.learning_rate)
+    return sign_stage(run_key, manifest.run_id(), stage)

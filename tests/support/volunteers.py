@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import torch
 
 from decentra.averaging.client import AveragingClient, GrpcSession
+from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import encode_packet
 from decentra.ids import FragmentId
 from decentra.protocol.auth.credentials import TrustChain
@@ -29,7 +30,7 @@ def packets_of(run: RunDir, num_fragments: int) -> dict[FragmentId, bytes]:
     for fragment in run.layout(manifest).fragments[:num_fragments]:
         values_N = 1e-3 * torch.randn(fragment.num_elements)
         packets[fragment.id] = encode_packet(
-            fragment, values_N, manifest.get_codec(fragment.module)
+            fragment, values_N, resolve(manifest).codecs.for_module(fragment.module)
         )
     return packets
 

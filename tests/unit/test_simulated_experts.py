@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import torch
 
+from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import Fragment
@@ -65,7 +66,7 @@ def test_a_sole_owner_cannot_raise_the_limit_of_its_expert() -> None:
     run = small_run(experts_per_peer=1, num_rounds=12)
     learners = {name: learner_of(run, name) for name in PEERS}
     swarm = run.swarm(learners | {"anna": replace(learners["anna"], forge=amplify)})
-    annas = assign_experts(run.manifest, dict.fromkeys(PEERS))[PEERS[0]]  # type: ignore[index]
+    annas = assign_experts(resolve(run.manifest).experts, dict.fromkeys(PEERS))[PEERS[0]]  # type: ignore[index]
     longest = {"forged": 0.0, "honest": 0.0}
     while not swarm.is_over:
         before = dict(swarm.weights)

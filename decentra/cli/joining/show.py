@@ -38,12 +38,14 @@ lazy from decentra.cli.requirements import (
     plan_estimates,
 )
 lazy from decentra.config import Manifest, RunKind
+lazy from decentra.config.resolve import resolve
 lazy from decentra.data.files import is_hub_name
 lazy from decentra.deltas.fragments.layout import Layout
 lazy from decentra.deltas.fragments.unshared import describe_names, to_patterns
 lazy from decentra.devices.forecast import forecast_resources
 lazy from decentra.ids import BUFFER_MODULES
 lazy from decentra.protocol.auth.invite import Invite, is_invite
+lazy from decentra.protocol.modes import new_run_state
 lazy from decentra.protocol.run_state import RunState
 lazy from decentra.runs.descriptions import base_model_name
 lazy from decentra.runs.reading.folder_reader import read_run_state
@@ -127,13 +129,13 @@ def show(
             "--columns, --sft and --trust-tokenizer only affect the data preview; add --data FILE"
         )
 
-    invite, state, clock_offset_s = _read_run(invite_source)
-    manifest = state.manifest
+    invite, manifest, state, clock_offset_s = _read_run(invite_source)
     tensors = _read_tensors(invite_source, invite, manifest) if _has_custom_loops(manifest) else {}
+    manifest = _current_settings(manifest, state)
     if as_json:
-        print_json(_to_json(invite, state, clock_offset_s) | {"tensors": tensors or None})
+        print_json(_to_json(invite, manifest, state, clock_offset_s) | {"tensors": tensors or None})
     else:
-        _print_description(invite, state, tensors)
+        _print_description(invite, manifest, state, tensors)
 
 
 def _is_model(source: str) -> bool:
@@ -146,7 +148,7 @@ def _is_model(source: str) -> bool:
     return is_hub_name(source.partition("@")[0]) and not (is_in_local_folder or is_invite(source))
 
 
-def _read_run(source: str) -> tuple[Invite, RunState, float]:
+def _read_run(source: str) -> tuple[Invite, Manifest, RunState, float]:
     """Returns the run's invite, its manifest and stages, and the host's clock offset in seconds.
 
     They are fetched from the host, unless `source` is a run directory whose host is not running.
@@ -160,22 +162,27 @@ def _read_run(source: str) -> tuple[Invite, RunState, float]:
             if root is None:
                 raise
     run = RunDir(root)
-    return Invite(run.manifest().run_id(), run.run_key().public), read_run_state(run), 0.0
+    manifest = run.manifest()
+    return Invite(manifest.run_id(), run.run_key().public), manifest, read_run_state(run), 0.0
 
 
-async def _fetch_stages(invite: Invite) -> tuple[RunState, float]:
-    """Returns a state with the run's stages, and the host's clock minus the local clock."""
+async def _fetch_stages(invite: Invite) -> tuple[Manifest, RunState, float]:
+    """Returns the manifest, a state with the stages, and the host's clock minus the local one."""
     async with open_reader(invite, needs_weights=False) as reader:
         manifest, channel = await reader.client.describe()
-        state = (await reader.status()).state if manifest.has_stages else RunState(manifest)
-        return state, channel.clock_offset_s
+        rules = resolve(manifest)
+        state = (await reader.status()).state if rules.stages.can_change else new_run_state(rules)
+        return manifest, state, channel.clock_offset_s
 
 
-def _current_settings(state: RunState) -> Manifest:
+def _current_settings(manifest: Manifest, state: RunState) -> Manifest:
     """Returns the manifest with the budget, learning rate and dataset of the current stage."""
-    staged = state.staged_manifest
-    stop = staged.stop.model_copy(update={"peers": state.manifest.stop.peers})
-    return staged.model_copy(update={"stop": stop, "dataset": state.dataset})
+    if not state.staged:
+        return manifest
+    spec = state.stage.spec
+    stop = spec.stop.model_copy(update={"peers": manifest.stop.peers})
+    sft = {**(manifest.sft or {}), "learning_rate": spec.peak_lr}
+    return manifest.model_copy(update={"stop": stop, "sft": sft, "dataset": state.dataset})
 
 
 def _describe_stage(state: RunState) -> dict[str, str]:
@@ -226,8 +233,9 @@ def _describe_tensors(tensors: Mapping[str, list[str]]) -> dict[str, str]:
     return rows
 
 
-def _to_json(invite: Invite, state: RunState, clock_offset_s: float) -> dict[str, Any]:
-    manifest = _current_settings(state)
+def _to_json(
+    invite: Invite, manifest: Manifest, state: RunState, clock_offset_s: float
+) -> dict[str, Any]:
     size = manifest.model.size
     expert_fraction = manifest.experts_per_peer / manifest.model.num_experts
     return {
@@ -267,8 +275,9 @@ def _to_json(invite: Invite, state: RunState, clock_offset_s: float) -> dict[str
     }
 
 
-def _print_description(invite: Invite, state: RunState, tensors: Mapping[str, list[str]]) -> None:
-    manifest = _current_settings(state)
+def _print_description(
+    invite: Invite, manifest: Manifest, state: RunState, tensors: Mapping[str, list[str]]
+) -> None:
     print_table(
         {
             "run": f"{manifest.name}  {invite.run_id[:12]}",

@@ -36,6 +36,7 @@ lazy from decentra.cli.requirements import (
 )
 lazy from decentra.config import DatasetSpec, Manifest, merge_settings, parse_settings
 lazy from decentra.config.manifest import MODE_DESCRIPTIONS
+lazy from decentra.config.resolve import resolve
 lazy from decentra.devices.feasibility import find_problems
 lazy from decentra.devices.footprint import is_large
 lazy from decentra.devices.forecast import forecast_resources, lr_warning
@@ -378,7 +379,7 @@ def _to_json(manifest: Manifest) -> dict[str, Any]:
         "codec": manifest.codec_name,
         "update_codec": manifest.codec.updates or manifest.codec_name,
         "max_senders": manifest.rounds.max_senders,
-        "num_needed_members": num_needed_members(manifest),
+        "num_needed_members": num_needed_members(resolve(manifest)),
         "uplink_warning": describe_faster_host(manifest),
         "problems": find_problems(manifest),
         "withdrawal": withdrawal_report(manifest),

@@ -18,6 +18,7 @@ from decentra.cli.output import print_answer, print_json, print_note
 from decentra.errors import ConfigError
 from decentra.runtime.system import shell_command
 from decentra.runtime.units import pluralise
+lazy from decentra.config.resolve import resolve
 lazy from decentra.host.admin_client import AdminClient
 lazy from decentra.host.expected_peers import expect_uses
 lazy from decentra.host.guests import describe_shared_invite, is_safe_to_post, note_members
@@ -27,7 +28,7 @@ lazy from decentra.host.public_invite import admits_only_guests, note_public_inv
 lazy from decentra.protocol.auth.credentials import Token
 lazy from decentra.protocol.auth.invite import Invite
 lazy from decentra.protocol.messages import Role
-lazy from decentra.protocol.run_state import RunState
+lazy from decentra.protocol.modes import new_run_state
 lazy from decentra.runs.coverage import with_folder
 lazy from decentra.runs.run_dir import RunDir, expiry_after
 lazy from decentra.runtime.event_loop import run_once
@@ -147,13 +148,15 @@ def invite(
             "--max-experts or other --role than trainer"
         )
     invites = {token: sign(token) for token in tokens}
-    if manifest.is_sync and trusted:
-        print_note(TRUSTED_IGNORED_WARNING)
-    if manifest.is_sync and names and role in (None, "trainer"):
-        _register_invitees(run_dir, tokens, service)
-    if manifest.is_sync and (uses or 1) > 1 and role in (None, "trainer"):
-        expect_uses(RunDir(run_dir), tokens[0])
-    if manifest.outer.judges_guests and names and role in (None, "trainer"):
+    may_train = role in (None, "trainer")
+    if manifest.is_sync:  # its rounds wait for whoever is invited
+        if trusted:
+            print_note(TRUSTED_IGNORED_WARNING)
+        if names and may_train:
+            _register_invitees(run_dir, tokens, service)
+        if (uses or 1) > 1 and may_train:
+            expect_uses(RunDir(run_dir), tokens[0])
+    if manifest.outer.judges_guests and names and may_train:
         note_members(RunDir(run_dir))
     risk = ""
     if admits_only_guests(tokens[0]):
@@ -166,17 +169,20 @@ def _offer_to_public(
 ) -> str:
     """Notes an invite for the run's page if it belongs there, and returns any warning about it."""
     manifest = run.manifest()
-    state = RunState(manifest)  # the host has noted in the directory whether the run has members
+    # The host has noted in the directory whether the run has members.
+    state = new_run_state(resolve(manifest))
     is_shared = invitees.is_shared(manifest)
     # The page of an open run has its invite by default, and keeps it unless told otherwise.
     may_replace = manifest.outer.judges_guests and manifest.admission.mode != "open"
-    is_default = is_public is None and is_shared and may_replace and is_safe_to_post(run, state)
+    is_default = (
+        is_public is None and is_shared and may_replace and is_safe_to_post(run, manifest, state)
+    )
     is_hidden = is_public is False and not invite.token
     is_on_page = False
     if (is_public or is_default or is_hidden) and run.public_services():
         note_public_invite(run, invite, is_shown=is_public)
         is_on_page = is_default or bool(is_public)
-    warning = describe_shared_invite(run, state) if is_shared or is_public else ""
+    warning = describe_shared_invite(run, manifest, state) if is_shared or is_public else ""
     if is_on_page:
         print_note("the run's page shows this invite to everyone who can open the page")
     return with_folder(warning, run.root)

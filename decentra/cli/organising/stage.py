@@ -18,8 +18,11 @@ from decentra.cli.organising.init import (
     parse_dataset,
 )
 from decentra.cli.output import print_answer
+from decentra.errors import ConfigError
 from decentra.runtime import activity
-lazy from decentra.config.stages import DEFAULT_SCHEDULER, StageSpec, check_has_stages
+lazy from decentra.config import Manifest
+lazy from decentra.config.resolve import resolve
+lazy from decentra.config.stages import DEFAULT_SCHEDULER, StageSpec
 lazy from decentra.host.admin_client import open_admin_client
 lazy from decentra.host.stage_plan import StageRequest, plan_stage
 lazy from decentra.protocol.run_state import RunState
@@ -78,7 +81,8 @@ def stage(
     request.check(has_dataset=bool(dataset))
     run = RunDir(run_dir)
     manifest = run.manifest()
-    check_has_stages(manifest)
+    if refusal := resolve(manifest).stages.refusal:
+        raise ConfigError(refusal)
     needs_text = manifest.is_pretraining
     dataset_spec = parse_dataset(
         dataset, dataset_config, dataset_split, columns, needs_text=needs_text
@@ -88,17 +92,17 @@ def stage(
 
     async def start_stage() -> str:
         async with open_admin_client(run, service) as organiser:
-            return await organiser.start_stage(partial(_plan, request))
+            return await organiser.start_stage(partial(_plan, manifest, request))
 
     with activity.announce("starting the stage"):
         answer = run_once(start_stage)
     print_answer(answer, as_json=as_json)
 
 
-def _plan(request: StageRequest, state: RunState) -> StageSpec:
-    arguments = state.manifest.sft or {}
+def _plan(manifest: Manifest, request: StageRequest, state: RunState) -> StageSpec:
+    arguments = manifest.sft or {}
     current_lr = state.learning_rate
     scheduler = arguments.get("lr_scheduler_type", DEFAULT_SCHEDULER)
     if len(state.stages) == 1 and scheduler != DEFAULT_SCHEDULER:
         current_lr = state.stage.spec.peak_lr * Schedule(arguments).curve(state.progress or 0.0)
-    return plan_stage(state, request, current_lr)
+    return plan_stage(manifest.inner, state, request, current_lr)

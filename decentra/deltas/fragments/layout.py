@@ -24,7 +24,7 @@ from typing import Literal
 
 from pydantic import TypeAdapter
 
-from decentra.config import Manifest
+from decentra.config.rules import Rules
 from decentra.deltas.fragments.unshared import UnsharedTensors, check_printable
 from decentra.errors import ConfigError, IntegrityError
 from decentra.ids import DENSE, EXPERTS, ROUTER, FragmentId, ModuleId, expert_module, get_experts
@@ -429,30 +429,30 @@ def pack_layout(
     return json.dumps(contents, separators=(",", ":"), sort_keys=True).encode()
 
 
-def unpack_layout(data: bytes, manifest: Manifest) -> Layout:
+def unpack_layout(data: bytes, rules: Rules) -> Layout:
     """Validates and deserializes untrusted bytes created by `pack_layout`.
 
     Raises:
         IntegrityError: If the data is malformed or the model is larger than the manifest declares.
     """
     try:
-        return _parse_layout(data, manifest)
+        return _parse_layout(data, rules)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, ConfigError) as error:
         raise IntegrityError(
-            f"the layout of run '{manifest.name}' cannot be read: {error!s:.300}"
+            f"the layout of run '{rules.name}' cannot be read: {error!s:.300}"
         ) from None
 
 
-def _parse_layout(data: bytes, manifest: Manifest) -> Layout:
+def _parse_layout(data: bytes, rules: Rules) -> Layout:
     contents = json.loads(data)
     shapes = []
     modules = {}
     for name, shape, module in contents["shared"]:
         shapes.append((check_printable(str(name)), tuple(int(size) for size in shape)))
         modules[str(name)] = ModuleId(str(module))
-    _check_size(shapes, manifest)
-    _check_experts(shapes, modules, manifest)
-    layout = build_layout(shapes, get_module=modules.__getitem__, groups=manifest.expert_groups())
+    _check_size(shapes, rules.weights.num_values)
+    _check_experts(shapes, modules, rules.experts.num_experts)
+    layout = build_layout(shapes, get_module=modules.__getitem__, groups=rules.experts.groups)
     frozen = tuple((str(name), str(sample)) for name, sample in contents["frozen"].items())
     model_settings = tuple(
         (str(key), str(value)) for key, value in contents.get("meaning", {}).items()
@@ -461,13 +461,12 @@ def _parse_layout(data: bytes, manifest: Manifest) -> Layout:
     return replace(layout, frozen=frozen, model_settings=model_settings, unshared=unshared)
 
 
-def _check_size(shapes: Sequence[tuple[str, tuple[int, ...]]], manifest: Manifest) -> None:
+def _check_size(shapes: Sequence[tuple[str, tuple[int, ...]]], num_announced: int) -> None:
     for _, shape in shapes:
         if any(size < 0 for size in shape):
             raise ValueError("a tensor has a negative size")
         if len(shape) > MAX_DIMENSIONS:
             raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions")
-    num_announced = manifest.model.size.trainable_dense + manifest.model.size.trainable_experts
     if sum(prod(shape) for _, shape in shapes) > num_announced:
         raise ValueError(f"more than the {num_announced} values that the manifest declares")
 
@@ -475,7 +474,7 @@ def _check_size(shapes: Sequence[tuple[str, tuple[int, ...]]], manifest: Manifes
 def _check_experts(
     shapes: Sequence[tuple[str, tuple[int, ...]]],
     modules: Mapping[str, ModuleId],
-    manifest: Manifest,
+    num_experts: int,
 ) -> None:
     """Raises ValueError if an expert index is invalid or the layout would have too many slots."""
     num_tensors = 0
@@ -488,7 +487,7 @@ def _check_experts(
             experts = [shape[0] - 1]
         elif module.startswith("expert."):
             experts = [int(number) for number in module.split(".")[1:]]
-        if not all(0 <= expert < manifest.model.num_experts for expert in experts):
+        if not all(0 <= expert < num_experts for expert in experts):
             raise ValueError(f"{name!r:.80} belongs to an expert that is not in the manifest")
         num_tensors += shape[0] if module == EXPERTS else 1
     if num_tensors > MAX_TENSORS:

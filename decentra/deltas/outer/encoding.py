@@ -7,7 +7,7 @@ selects the codec that peers use for their deltas. It performs no I/O.
 
 There are two special cases:
 - If the step is identical to the round's only delta, that delta is forwarded without re-encoding.
-- Without `Manifest.has_residuals`, the senders of the deltas perform all error feedback (see
+- Without `CodecRules.has_residuals`, the senders of the deltas perform all error feedback (see
   `delta_tracker`).
 
 Terms:
@@ -24,7 +24,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from decentra.config import Manifest
+from decentra.config.rules import CodecRules
 from decentra.config.sections import MAX_PEERS
 from decentra.deltas.compression.codec import COARSE_CODECS, CODECS, SPARSE_CODECS
 from decentra.deltas.compression.codec.block import BLOCK_ELEMENTS
@@ -71,7 +71,7 @@ class EncodedUpdate:
 
 def encode_update(
     fragment: Fragment,
-    manifest: Manifest,
+    codecs: CodecRules,
     update_N: Tensor,
     deltas: Mapping[PeerId, WeightedDelta],
     *,
@@ -84,7 +84,7 @@ def encode_update(
 
     Args:
         fragment: The fragment that the deltas belong to.
-        manifest: The run's configuration, which specifies the codecs.
+        codecs: The run's codecs.
         update_N: The outer step, fp32. This tensor is overwritten.
         deltas: The deltas from which the step was computed.
         residual: The previous update's residual, which is added to the step.
@@ -110,9 +110,9 @@ def encode_update(
     if decoded_residual is not None:
         decoded_residual.add_to(update_N, 1.0)
     delta_codecs = [deltas[peer].delta.codec for peer in sorted(deltas)]
-    codec = _choose_update_codec(fragment, manifest, delta_codecs)
+    codec = _choose_update_codec(fragment, codecs, delta_codecs)
     # A run with `error_decay` accepts lost changes, so it needs no finer codec for a clipped delta.
-    must_keep_all = is_last or (is_single and not manifest.codec.error_decay)
+    must_keep_all = is_last or (is_single and not codecs.error_decay)
     if must_keep_all and codec != EXACT_CODEC:
         codec = FINE_CODEC
 
@@ -130,7 +130,7 @@ def encode_update(
         kept_fraction *= shrink_factor
     step_fraction *= kept_fraction
 
-    if codec not in (EXACT_CODEC, FINE_CODEC) and manifest.has_residuals:
+    if codec not in (EXACT_CODEC, FINE_CODEC) and codecs.has_residuals:
         left_out_N = update_N.sub_(decoded.dense())
         # Clipping removed a fraction of both the deltas and the previous residual. Trainers add
         # their lost fraction to their next deltas, but the residual's must be carried over here.
@@ -145,25 +145,25 @@ def encode_update(
 
 
 def get_delta_codec(
-    fragment: Fragment, manifest: Manifest, *, is_last: bool = False, num_trainers: int = MAX_PEERS
+    fragment: Fragment, codecs: CodecRules, *, is_last: bool = False, num_trainers: int = MAX_PEERS
 ) -> str:
     """Returns the name of the codec that a trainer uses to encode a delta.
 
     Args:
         fragment: The fragment that the delta belongs to.
-        manifest: The run's configuration, which specifies the codecs.
+        codecs: The run's codecs.
         is_last: Whether this is the trainer's final delta. No later delta can correct its
             compression error, so a more precise codec may be selected.
         num_trainers: The number of peers that train the fragment now, apart from guests.
     """
     if fragment.module in BUFFER_MODULES:
         return EXACT_CODEC
-    codec = manifest.get_codec(fragment.module)
-    if codec in SPARSE_CODECS and num_trainers < manifest.codec.min_trainers:
+    codec = codecs.for_module(fragment.module)
+    if codec in SPARSE_CODECS and num_trainers < codecs.min_trainers:
         codec = DENSEST_SPARSE_CODEC
-    if is_last and manifest.is_sync and codec != EXACT_CODEC:
-        return FINE_CODEC
-    if is_last and needs_final_flush(codec, manifest):
+    if is_last and codecs.final_deltas and codec != EXACT_CODEC:
+        return codecs.final_deltas
+    if is_last and needs_final_flush(codec, codecs):
         return DENSE_CODEC
     # int2 cannot represent 0 in a block with non-zero values. If a block spans two rows of an
     # embedding matrix, training one token would therefore add noise to the other token's row.
@@ -172,9 +172,9 @@ def get_delta_codec(
     return codec
 
 
-def needs_final_flush(codec: str, manifest: Manifest) -> bool:
+def needs_final_flush(codec: str, codecs: CodecRules) -> bool:
     """Returns whether the codec leaves a large residual that must be flushed when training ends."""
-    return codec in COARSE_CODECS and not manifest.codec.error_decay
+    return codec in COARSE_CODECS and not codecs.error_decay
 
 
 def _has_blocks_across_tokens(fragment: Fragment) -> bool:
@@ -184,21 +184,21 @@ def _has_blocks_across_tokens(fragment: Fragment) -> bool:
 
 
 def _choose_update_codec(
-    fragment: Fragment, manifest: Manifest, delta_codecs: Sequence[str]
+    fragment: Fragment, codecs: CodecRules, delta_codecs: Sequence[str]
 ) -> str:
-    """Returns the manifest's update codec, defaulting to the most compact codec of the deltas."""
+    """Returns the run's update codec, defaulting to the most compact codec of the deltas."""
     if fragment.module in BUFFER_MODULES:
         return EXACT_CODEC
-    default = manifest.get_codec(fragment.module)
+    default = codecs.for_module(fragment.module)
     smallest = min(delta_codecs, key=_relative_size)
     # A single trainer must not be able to force a coarser codec than the run's delta codec.
     smallest = max(smallest, default, key=_relative_size)
-    codec: str = manifest.codec.updates or smallest
+    codec: str = codecs.updates or smallest
 
     # In a run with a coarse codec, a trainer uses a finer codec only for its final delta. If at
     # least half of the deltas use one, the run is ending and the update must be precise too.
     num_fine = sum(name not in COARSE_CODECS for name in delta_codecs)
-    is_run_ending = needs_final_flush(default, manifest) and 2 * num_fine >= len(delta_codecs)
+    is_run_ending = needs_final_flush(default, codecs) and 2 * num_fine >= len(delta_codecs)
     if codec in COARSE_CODECS and is_run_ending:
         return DENSE_CODEC
     return codec

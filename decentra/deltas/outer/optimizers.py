@@ -4,7 +4,7 @@ The outer step runs separately for each fragment on that fragment's reducer (agg
 peers apply the resulting update. A part is one expert in a fragment of experts, and otherwise the
 entire fragment.
 
-The manifest selects the optimizer. Optimizers are deterministic. Third-party packages can register
+A run's rules name its optimizer. Optimizers are deterministic. Third-party packages can register
 optimizers as entry points in `ENTRY_POINT_GROUP`; see peers/outer_median for an example.
 
 Shapes: n elements per fragment part (see `Fragment.parts`), S state vectors.
@@ -20,7 +20,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentra.config import Manifest, parse_config
+from decentra.config.parse import parse_config
+from decentra.config.rules import AggregationRules
 from decentra.config.sections import FrozenConfig
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.flatten import slot_views
@@ -242,41 +243,31 @@ def _whiten(part: Fragment, step_n: Tensor, max_gain: float) -> Tensor:
     return step_n
 
 
-def make_outer_optimizer(manifest: Manifest) -> OuterOptimizer:
-    """Creates the outer optimizer that the manifest specifies.
+def make_outer_optimizer(rules: AggregationRules) -> OuterOptimizer:
+    """Creates a run's outer optimizer.
 
     Raises:
-        ConfigError: If the optimizer is not installed, rejects one of the options, or does not
-            support the run's mode.
+        ConfigError: If the optimizer is not installed, or rejects one of the options.
     """
-    outer = manifest.outer
-    kind = BUILT_IN.get(outer.optimizer) or _load_installed(outer.optimizer)
-    check_fits_mode(kind, outer.optimizer, manifest)
-    rate = {} if outer.lr is None else {"lr": outer.lr}
-    return parse_config(kind, {**outer.options, **rate}, f"outer.optimizer={outer.optimizer}")
+    kind = find_outer_optimizer(rules.optimizer)
+    return parse_config(kind, dict(rules.optimizer_options), f"outer.optimizer={rules.optimizer}")
 
 
-def num_transferred_vectors(manifest: Manifest) -> int:
+def num_transferred_vectors(rules: AggregationRules) -> int:
     """Returns the number of state vectors that a reducer passes on to the next one."""
-    if not manifest.is_reduced_by_peers:
-        return 0
-    return BUILT_IN[manifest.outer.optimizer].num_state_vectors
+    return BUILT_IN[rules.optimizer].num_state_vectors if rules.is_reduced_by_peers else 0
 
 
-def check_fits_mode(kind: type[OuterOptimizer], name: str, manifest: Manifest) -> None:
-    """Raises ConfigError if a sync-only optimizer is used in an async run."""
-    if kind.is_sync_only and not manifest.is_sync:
-        raise ConfigError(
-            f"outer.optimizer={name} is only for sync runs; choose --mode sync, "
-            "or use mean, nesterov or adaptive_nesterov"
-        )
+def find_outer_optimizer(name: str) -> type[OuterOptimizer]:
+    """Returns a built-in optimizer's class, or loads one from the installed entry points.
 
+    The name comes from an untrusted organiser, so it is never interpreted as an import path.
 
-def _load_installed(name: str) -> type[OuterOptimizer]:
-    """Loads an optimizer class from the installed entry points.
-
-    The name comes from an untrusted manifest, so it is never interpreted as an import path.
+    Raises:
+        ConfigError: If the optimizer is not installed.
     """
+    if name in BUILT_IN:
+        return BUILT_IN[name]
     installed = entry_points(group=ENTRY_POINT_GROUP)
     if name not in installed.names:
         raise ConfigError(

@@ -16,11 +16,7 @@ from statistics import fmean
 import torch
 from torch import Tensor
 
-from decentra.config import Manifest
-from decentra.config.formats import (
-    FIRST_FORMAT_WITH_OUTLIER_BOUND,
-    FIRST_FORMAT_WITH_PERSONAL_CLIPPING,
-)
+from decentra.config.rules import AggregationRules, CodecRules
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import Magnitude
@@ -50,6 +46,7 @@ class SliceRound:
         total_steps: The number of steps that each peer declares for the whole run. By default,
             they are equal.
         established: The peers for which `outliers.is_established` holds.
+        num_rounds: The number of rounds among which `total_steps` are divided.
     """
 
     steps: Mapping[PeerId, float]
@@ -57,11 +54,12 @@ class SliceRound:
     is_last: bool
     total_steps: Mapping[PeerId, int] = field(default_factory=dict)
     established: Collection[PeerId] = ()
+    num_rounds: int = 1
 
-    def uncapped_steps(self, num_rounds: int) -> dict[PeerId, float]:
+    def uncapped_steps(self) -> dict[PeerId, float]:
         """Returns the steps that each peer makes in this round, before `outer.max_weight`."""
         return {
-            peer: credited and max(credited, self.total_steps.get(peer, 0) // num_rounds)
+            peer: credited and max(credited, self.total_steps.get(peer, 0) // self.num_rounds)
             for peer, credited in self.steps.items()
         }
 
@@ -71,7 +69,8 @@ class Round:
     """All inputs of an outer step except the deltas. The model weights are not needed.
 
     Attributes:
-        manifest: The run's immutable configuration.
+        rules: The rules for clipping and weighting the deltas.
+        codecs: The codecs of the deltas and the update.
         fragment: The fragment to update.
         optimizer: The outer optimizer.
         bounds: The inputs for clipping: the round's metadata in a sync run, or a `Clipper` in an
@@ -88,7 +87,8 @@ class Round:
         guests: The senders that `judge` judges.
     """
 
-    manifest: Manifest
+    rules: AggregationRules
+    codecs: CodecRules
     fragment: Fragment
     optimizer: OuterOptimizer
     bounds: SliceRound | Clipper
@@ -110,19 +110,13 @@ class Round:
 
     @property
     def protected(self) -> Collection[PeerId]:
-        """The peers that are not clipped for having different data. Older formats have none."""
-        return self.personal if self.manifest.format >= FIRST_FORMAT_WITH_PERSONAL_CLIPPING else ()
+        """The peers that are not clipped for having different data."""
+        return self.personal if self.rules.spares_personal_and_slow else ()
 
     @property
     def non_voters(self) -> Collection[PeerId]:
-        """The peers whose deltas do not define the usual delta. Older formats have none."""
-        return self.slow if self.manifest.format >= FIRST_FORMAT_WITH_PERSONAL_CLIPPING else ()
-
-    @property
-    def bounds_outliers(self) -> bool:
-        """Whether the `outliers` module applies. It replaces format 14's `max_personal_norm`."""
-        manifest = self.manifest
-        return manifest.outer.clipping and manifest.format >= FIRST_FORMAT_WITH_OUTLIER_BOUND
+        """The peers whose deltas do not define the usual delta."""
+        return self.slow if self.rules.spares_personal_and_slow else ()
 
 
 @dataclass(frozen=True)
@@ -153,7 +147,7 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
     deltas = _with_ages(current, deltas)
     guests = {peer: delta for peer, delta in deltas.items() if peer in current.guests}
     clipped = _clip(current, {peer: deltas[peer] for peer in deltas if peer not in guests})
-    if current.bounds_outliers:
+    if current.rules.bounds_outliers:
         clipped = replace(clipped, deltas=_bound_outliers(current, clipped.deltas))
     guest_means: Sequence[GuestMean | None] = [None] * len(current.fragment.parts)
     if current.judge is not None:
@@ -165,7 +159,7 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
     state_SN = old_state_SN.clone()
     update = encode_update(
         current.fragment,
-        current.manifest,
+        current.codecs,
         _outer_step(current, clipped.deltas, guest_means, state_SN),
         clipped.deltas,
         residual=current.residual,
@@ -196,7 +190,7 @@ def _with_ages(
     current: Round, deltas: Mapping[PeerId, WeightedDelta]
 ) -> Mapping[PeerId, WeightedDelta]:
     """Adds the rounds since each sender's previous delta, if the run discounts stale deltas."""
-    if isinstance(current.bounds, SliceRound) or not current.manifest.discounts_stale_deltas:
+    if isinstance(current.bounds, SliceRound) or not current.rules.discounts_stale_deltas:
         return deltas
     ages = current.bounds.record_round(deltas)
     # The minimum stops a trainer from gaining weight by sending ahead of schedule.
@@ -207,13 +201,13 @@ def _with_ages(
 def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDeltas:
     if isinstance(current.bounds, SliceRound):
         return ClippedDeltas(_clip_slices(current, current.bounds, deltas))
-    if current.manifest.outer.clipping:
+    if current.rules.clips_deltas:
         return current.bounds.clip(
             deltas,
             current.allowed,
             current.protected,
             current.non_voters,
-            limits_personal=not current.bounds_outliers,
+            limits_personal=not current.rules.bounds_outliers,
         )
     return ClippedDeltas(dict(deltas))
 
@@ -222,9 +216,9 @@ def _clip_slices(
     current: Round, slices: SliceRound, deltas: Mapping[PeerId, WeightedDelta]
 ) -> dict[PeerId, WeightedDelta]:
     fragment = current.fragment
-    is_clipping_disabled = not current.manifest.outer.clipping
+    is_clipping_disabled = not current.rules.clips_deltas
     is_buffer = fragment.module in BUFFER_MODULES
-    peak_lr = None if is_clipping_disabled or is_buffer else current.manifest.inner_lr
+    peak_lr = None if is_clipping_disabled or is_buffer else current.rules.peak_lr
     parts = {peer: split_into_parts(delta.delta, fragment) for peer, delta in deltas.items()}
     protectable = protected_fractions({peer: slices.total_steps.get(peer, 1) for peer in deltas})
     factors_by_part = []
@@ -237,7 +231,11 @@ def _clip_slices(
                 parts[peer][index], slices.steps[peer], is_unbounded, protected
             )
         factors = clip_factors(
-            part, part_deltas, peak_lr, slices.progress, limits_personal=not current.bounds_outliers
+            part,
+            part_deltas,
+            peak_lr,
+            slices.progress,
+            limits_personal=not current.rules.bounds_outliers,
         )
         factors_by_part.append(factors)
 
@@ -257,16 +255,14 @@ def _bound_outliers(
     current: Round, deltas: Mapping[PeerId, WeightedDelta]
 ) -> dict[PeerId, WeightedDelta]:
     """Lowers the scale factors and weights of the deltas that exceed the limit of `outliers`."""
-    manifest = current.manifest
     steps: Mapping[PeerId, float]
     if isinstance(current.bounds, SliceRound):
         established = current.bounds.established
         bounds = [OutlierBound(part, set(established)) for part in current.fragment.parts]
-        steps = current.bounds.uncapped_steps(manifest.stop.num_sync_rounds)
+        steps = current.bounds.uncapped_steps()
     else:
         bounds = current.bounds.outlier_bounds
         steps = {peer: delta.num_steps for peer, delta in deltas.items()}
-    plausible_step = manifest.outer.plausible_step or manifest.inner_lr
     parts = {
         peer: split_into_parts(delta.delta, current.fragment) for peer, delta in deltas.items()
     }
@@ -274,7 +270,7 @@ def _bound_outliers(
         bound.scales(
             {peer: parts[peer][index] for peer in deltas},
             steps,
-            plausible_step,
+            current.rules.plausible_step,
             has_other_peers=current.num_trainers > 1,
         )
         for index, bound in enumerate(bounds)

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from decentra.errors import describe_error
-from decentra.ids import Buffer, PeerId, compute_digest
+from decentra.ids import Buffer, PeerId, RunId, compute_digest
 from decentra.peer.view import RunView
 from decentra.protocol import serialization
 from decentra.protocol.names import HOST_NAME
@@ -30,11 +30,13 @@ class Auditor:
         events: Receives a message for the user if the log cannot be written.
     """
 
-    def __init__(self, view: RunView, audit_log: AuditLog | None, events: EventSink) -> None:
+    def __init__(
+        self, view: RunView, run_id: RunId, audit_log: AuditLog | None, events: EventSink
+    ) -> None:
         self._view = view
         self._log = audit_log
         self._events = events
-        self._run_id = view.state.manifest.run_id()
+        self._run_id = run_id
 
     def record(self, recipient: PeerId, message: Tagged) -> None:
         """Records a message that has no payload."""

@@ -112,7 +112,7 @@ class Links:
         ancestors = tree_ancestors(request.digest, view.local_peer, reachable, origin)
         ancestors = [peer for peer in ancestors if peer not in view.avoided_peers()]
         host = [view.host] if view.host and not view.is_host else []
-        if origin and view.is_current and is_host_faster(view.state.manifest, len(reachable)):
+        if origin and view.is_current and is_host_faster(view.state.rules.links, len(reachable)):
             sources = list(dict.fromkeys(host + ancestors + view.other_sources()))
             return await self.downloader.download(request, max_bytes, sources)
         sources = list(dict.fromkeys(ancestors + view.other_sources() + host))

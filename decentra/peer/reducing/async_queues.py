@@ -12,18 +12,17 @@ This module performs no I/O. Callers pass in the event loop time in seconds.
 
 import math
 from collections.abc import Collection, Sequence
-from functools import cached_property
 
-from decentra.config import Manifest
+from decentra.config.rules import PacingRules
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.outer.clipping import MIN_VOTERS, Clipper
 from decentra.deltas.outer.guests import GuestJudge
 from decentra.ids import FragmentId, PeerId
+from decentra.peer.dependencies import Dependencies
+from decentra.peer.network.session import ServiceSession
 from decentra.peer.reducing.delta_queues import DeltaQueues, RoundDeltas
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
-from decentra.peer.view import RunView
 from decentra.protocol import pacing, timing, validation
-from decentra.protocol.coordination.client_sampling import sample_size
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.stragglers import StragglerPolicy
 
@@ -35,6 +34,11 @@ MAX_GUESTS_PER_PLACE = 2
 class DeltaQueue:
     """Buffers one fragment's deltas until they are merged.
 
+    Args:
+        rules: The timing of the rounds.
+        start: The initial value of the attribute.
+        clips_deltas: Whether deltas are clipped, which needs a majority of them in each round.
+
     Attributes:
         deltas: The newest delta of each sender.
         start: The number of the log entry that last updated the fragment.
@@ -42,12 +46,13 @@ class DeltaQueue:
             deltas only accompany a member's, so they neither trigger nor delay a round.
     """
 
-    def __init__(self, manifest: Manifest, start: int) -> None:
+    def __init__(self, rules: PacingRules, start: int, *, clips_deltas: bool) -> None:
         self.deltas: dict[PeerId, ReceivedDelta] = {}
         self.start = start
         self.guests: dict[PeerId, bool] = {}
-        self._manifest = manifest
-        self._stragglers = StragglerPolicy[PeerId](manifest.rounds.straggler_timeout_s)
+        self._rules = rules
+        self._clips_deltas = clips_deltas
+        self._stragglers = StragglerPolicy[PeerId](rules.straggler_timeout_s)
         self._allowed_at: dict[PeerId, float] = {}  # earliest next merge for each sender
         # The trainers that the latest merge waited for. `end_round` needs this set for the
         # straggler statistics, and trainers may have joined or left by then.
@@ -73,7 +78,7 @@ class DeltaQueue:
         """Starts a new round after a log entry has updated the fragment."""
         self.start = start
         if not self.deltas:  # another peer reduces the fragment
-            self._stragglers = StragglerPolicy(self._manifest.rounds.straggler_timeout_s)
+            self._stragglers = StragglerPolicy(self._rules.straggler_timeout_s)
             return
         self._stragglers.close_round(self._awaited, self._arrival_times(), now)
         self.deltas = {peer: delta for peer, delta in self.deltas.items() if delta.packet}
@@ -89,7 +94,7 @@ class DeltaQueue:
         allows a short burst, so that a sender can flush its final deltas without delay.
         """
         self._awaited = awaited
-        interval_s = self._manifest.rounds.min_interval_s or 0.0
+        interval_s = self._rules.min_interval_s
         oldest_credit_at = now - validation.MAX_LAST_DELTAS * interval_s
         ready = [
             peer
@@ -101,7 +106,7 @@ class DeltaQueue:
             self.guests.keys() & ready,
             key=lambda peer: (not self.guests[peer], self.deltas[peer].arrived_at, peer),
         )
-        max_guests = MAX_GUESTS_PER_PLACE * sample_size(self._manifest) if members else 0
+        max_guests = MAX_GUESTS_PER_PLACE * self._rules.sample_size if members else 0
         senders = sorted(members + guests[:max_guests])
         for peer in senders:
             self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
@@ -133,32 +138,31 @@ class DeltaQueue:
         outlier clipping is disabled, or if there are too few trainers to identify outliers.
         """
         num_arrived = len(self.deltas.keys() & set(awaited))
-        is_bounded = self._manifest.outer.clipping and len(awaited) >= MIN_VOTERS
+        is_bounded = self._clips_deltas and len(awaited) >= MIN_VOTERS
         if not is_bounded or 2 * num_arrived >= len(awaited):
             return 0.0
-        return self._stragglers.round_started_at + self._manifest.rounds.straggler_timeout_s
+        return self._stragglers.round_started_at + self._rules.straggler_timeout_s
 
 
 class AsyncDeltaQueues(DeltaQueues):
     """Implements `DeltaQueues` for an asynchronous run, where each fragment has its own rounds."""
 
-    def __init__(self, view: RunView) -> None:
-        super().__init__(view)
+    def __init__(self, session: ServiceSession, deps: Dependencies) -> None:
+        super().__init__(session, deps)
+        self._pacing = self._view.state.rules.pacing
+        self._aggregation = self._view.state.rules.aggregation
+        self._judge = GuestJudge(self._aggregation.max_weight)
         self._small_delta_at = -math.inf  # when the newest small delta arrived
         self._ready_since = math.inf  # since when fragments have been ready, but held back
         self._clippers: dict[FragmentId, Clipper] = {}
         self._queues: dict[FragmentId, DeltaQueue] = {}
 
-    @cached_property
-    def _judge(self) -> GuestJudge:
-        return GuestJudge(self._view.state.manifest.outer.max_weight)
-
     def get_queue(self, fragment: FragmentId) -> DeltaQueue:
         """Returns a fragment's queue."""
         if fragment not in self._queues:
-            state = self._view.state
-            start = state.fragment_states[fragment].entry
-            self._queues[fragment] = DeltaQueue(state.manifest, start)
+            start = self._view.state.fragment_states[fragment].entry
+            clips_deltas = self._aggregation.clips_deltas
+            self._queues[fragment] = DeltaQueue(self._pacing, start, clips_deltas=clips_deltas)
         return self._queues[fragment]
 
     def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> bool:
@@ -230,7 +234,7 @@ class AsyncDeltaQueues(DeltaQueues):
         deltas = self.get_queue(fragment.id).select(self._awaited_trainers(fragment.id), now)
 
         trainers = view.trainers(fragment.id)
-        new_clipper = Clipper(fragment, view.state.manifest.outer.max_weight)
+        new_clipper = Clipper(fragment, self._aggregation.max_weight)
         clipper = self._clippers.pop(fragment.id, new_clipper)
         # While the run is stopping, keep the delta history of departed peers. The clipper needs it
         # as a reference for the last deltas of the remaining peers.

@@ -15,9 +15,10 @@ from decentra.deltas.outer.clipping import Clipper
 from decentra.deltas.outer.guests import GuestJudge
 from decentra.deltas.outer.round import SliceRound
 from decentra.ids import FragmentId, PeerId
+from decentra.peer.dependencies import Dependencies
+from decentra.peer.network.session import ServiceSession
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
 from decentra.peer.tasks import Signal
-from decentra.peer.view import RunView
 from decentra.protocol import validation
 from decentra.protocol.requests import DeltaHeader
 
@@ -49,9 +50,11 @@ class DeltaQueues(ABC):
         changed: A signal that is set when a fragment may have become ready to merge.
     """
 
-    def __init__(self, view: RunView) -> None:
+    def __init__(self, session: ServiceSession, deps: Dependencies) -> None:
         self.changed = Signal()
-        self._view = view
+        self._session = session
+        self._view = session.view
+        self._deps = deps
 
     @abstractmethod
     def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> bool:

@@ -40,7 +40,7 @@ from decentra.storage.files import BlobStore
 
 def pack_reducer_state(current: Round, result: RoundResult) -> bytes:
     """Returns the blob for the next round, or empty bytes if there is nothing to pass on."""
-    state_SN = result.state_SN[: num_transferred_vectors(current.manifest)]
+    state_SN = result.state_SN[: num_transferred_vectors(current.rules)]
     if not (result.update.residual or state_SN.any()):
         return b""
     packets = [encode_packet(current.fragment, state_N, FINE_CODEC) for state_N in state_SN]
@@ -56,7 +56,7 @@ def with_reducer_state(current: Round, blob: bytes) -> Round:
         return current
     fragment = current.fragment
     packet_bytes = max_packet_bytes(fragment, FINE_CODEC)
-    state_bytes = num_transferred_vectors(current.manifest) * packet_bytes
+    state_bytes = num_transferred_vectors(current.rules) * packet_bytes
     packets = [blob[start : start + packet_bytes] for start in range(0, state_bytes, packet_bytes)]
     residual = blob[state_bytes:]
     try:
@@ -91,13 +91,13 @@ class Handover:
             return blob
 
         view = self._view
-        manifest = view.state.manifest
+        rules = view.state.rules
         # With error decay, losing the blob costs little, so it is not worth a further timeout.
-        is_avoided = bool(manifest.codec.error_decay) and state.reducer in view.avoided_peers()
+        is_avoided = bool(rules.codecs.error_decay) and state.reducer in view.avoided_peers()
         is_source = (
             state.reducer != view.local_peer and view.peer(state.reducer).is_live and not is_avoided
         )
-        num_packets = num_transferred_vectors(manifest) + 1
+        num_packets = num_transferred_vectors(rules.aggregation) + 1
         try:
             return await self._links.downloader.download(
                 GetBlob(state.residual),
@@ -113,7 +113,7 @@ class Handover:
         if state.entry <= self._reported_at:
             return
         self._reported_at = self._view.state.number
-        if num_transferred_vectors(self._view.state.manifest):
+        if num_transferred_vectors(self._view.state.rules.aggregation):
             reason = (
                 "some outer momentum was lost with the process that computed it; it builds up "
                 "again within a few rounds"

@@ -108,15 +108,15 @@ def merge_all(
 
 def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
     fragment = job.round.fragment
-    is_sync = job.round.manifest.is_sync
+    min_tokens = job.round.codecs.min_tokens
     deltas = {}
     damaged = []
     for peer, received in job.deltas.items():
         try:
-            deltas[peer] = _decode(peer, received, fragment, min_tokens=int(not is_sync))
+            deltas[peer] = _decode(peer, received, fragment, min_tokens)
         except RejectedPayload:
             damaged.append(peer)
-    if is_sync:  # a synchronous round needs a delta from every peer
+    if min_tokens == 0:  # an empty delta stands in for a damaged one, so that the round completes
         deltas |= {peer: _empty_delta(fragment) for peer in damaged}
     members = {peer: delta for peer, delta in deltas.items() if peer not in job.round.guests}
     if not members:
@@ -141,7 +141,7 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
     reducer_state = pack_reducer_state(job.round, result)
     # Writing the state costs several times the update in every round. Momentum builds up again
     # after a crash, and a run with error decay discards as much as a residual in every round.
-    must_survive = update.residual and not job.round.manifest.codec.error_decay
+    must_survive = update.residual and not job.round.codecs.error_decay
     unstored = b"" if must_survive else reducer_state
     report = UpdateReport(
         fragment=fragment.id,
@@ -155,7 +155,7 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
         step_fraction=update.step_fraction,
     )
     state = NO_DIGEST
-    if not job.round.manifest.is_reduced_by_peers:
+    if not job.round.rules.is_reduced_by_peers:
         state = _store(blobs, result.state_SN.numpy().tobytes())
     # Check only dense fragments. Deltas of unused experts (from weight decay) and of buffers can
     # legitimately be identical across peers.

@@ -15,6 +15,7 @@ from functools import cached_property
 
 from torch import Tensor
 
+from decentra.config.rules import AggregationRules, CodecRules
 from decentra.deltas.outer.optimizers import OuterOptimizer, make_outer_optimizer
 from decentra.deltas.outer.round import Round
 from decentra.ids import FragmentId, PeerId, short
@@ -54,6 +55,8 @@ class Reducer:
     def __init__(
         self,
         *,
+        rules: AggregationRules,
+        codecs: CodecRules,
         view: RunView,
         replica: Replica,
         delta_queues: DeltaQueues,
@@ -62,6 +65,8 @@ class Reducer:
         deps: Dependencies,
     ) -> None:
         self.wakeup = Signal(replica.changed, delta_queues.changed)
+        self._rules = rules
+        self._codecs = codecs
         self._view = view
         self._replica = replica
         self._delta_queues = delta_queues
@@ -143,7 +148,7 @@ class Reducer:
     @cached_property
     def _optimizer(self) -> OuterOptimizer:
         """The outer optimizer. It is loaded lazily, so only reducers need to have it installed."""
-        return make_outer_optimizer(self._view.state.manifest)
+        return make_outer_optimizer(self._rules)
 
     # ------------------------------------------------------------ Scheduling
 
@@ -184,12 +189,11 @@ class Reducer:
     @property
     def _num_host_vectors(self) -> int:
         """The number of state vectors of an outer optimizer that only the host runs."""
-        is_handed_over = self._view.state.manifest.is_reduced_by_peers
-        return 0 if is_handed_over else self._optimizer.num_state_vectors
+        return 0 if self._rules.is_reduced_by_peers else self._optimizer.num_state_vectors
 
     async def _load_optimizer_state(self, state: FragmentState) -> Tensor | None:
         num_vectors = self._num_host_vectors
-        initial_weights = self._view.state.manifest.initial_checkpoint[state.fragment]
+        initial_weights = self._view.state.rules.weights.initial[state.fragment]
         if not num_vectors:
             return None
         layout = self._replica.weights.layout[state.fragment]
@@ -202,9 +206,8 @@ class Reducer:
 
     async def _pin_states(self) -> None:
         """Pins the reducer states that are still needed, and once the host's optimizer states."""
-        manifest = self._view.state.manifest
         if self._view.is_host and self._num_host_vectors and not self._has_pinned_states:
-            fragments = tuple(manifest.initial_checkpoint)
+            fragments = tuple(self._view.state.rules.weights.initial)
             await self._deps.compute(self._checker.optimizer_states.pin, fragments)
             self._has_pinned_states = True
         await self._handover.pin(proposal.report for proposal in self._proposals.values())
@@ -215,16 +218,16 @@ class Reducer:
         self, fragment: FragmentId, reducer_state: bytes, state_SN: Tensor | None
     ) -> MergeJob:
         view = self._view
-        manifest = view.state.manifest
         fragment_state = view.state.fragment_states[fragment]
         layout = self._replica.weights.layout[fragment]
         selected = await self._delta_queues.select(layout, loop_time())
         current = Round(
-            manifest=manifest,
+            rules=self._rules,
+            codecs=self._codecs,
             fragment=layout,
             optimizer=self._optimizer,
             bounds=selected.bounds,
-            limit=limits.get_limit(view.state.staged_manifest, fragment_state),
+            limit=limits.get_limit(view.state.rules.limit, view.state.stage.spec, fragment_state),
             allowed=view.state.allowed_peers(),
             personal=view.state.personal_peers(),
             num_trainers=view.state.count_trainers(),

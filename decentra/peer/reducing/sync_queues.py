@@ -43,9 +43,7 @@ class SyncDeltaQueues(DeltaQueues):
     """Implements `DeltaQueues` for a synchronous run. Only the host stores slices."""
 
     def __init__(self, session: ServiceSession, deps: Dependencies) -> None:
-        super().__init__(session.view)
-        self._session = session
-        self._deps = deps
+        super().__init__(session, deps)
         # Deltas of incomplete slices. They move from `_unwritten` (memory) to
         # `_partial_slices` (disk).
         self._unwritten: dict[PeerId, dict[FragmentId, ReceivedDelta]] = {}
@@ -256,6 +254,7 @@ class SyncDeltaQueues(DeltaQueues):
 
 def _describe_round(state: RunState, senders: Iterable[PeerId]) -> SliceRound:
     number = len(state.closed_rounds) + 1
+    num_rounds = state.rules.slices.num_rounds
     counted_fractions = participation.counted_fractions(state)
     steps = {}
     total_steps = {}
@@ -263,10 +262,12 @@ def _describe_round(state: RunState, senders: Iterable[PeerId]) -> SliceRound:
     for peer in senders:
         participant = state.participants[state.members[peer].name]
         assert participant.data_size is not None
-        declared = participant.data_size.steps_in_round(number, state.manifest.stop.num_sync_rounds)
+        declared = participant.data_size.steps_in_round(number, num_rounds)
         steps[peer] = counted_fractions[participant.name] * len(declared)
         total_steps[peer] = participant.data_size.num_steps
         if is_established(participation.kept_fractions(state, participant.name)):
             established.append(peer)
     is_last = number == state.last_round
-    return SliceRound(steps, state.progress or 0.0, is_last, total_steps, tuple(established))
+    return SliceRound(
+        steps, state.progress or 0.0, is_last, total_steps, tuple(established), num_rounds
+    )

@@ -9,11 +9,11 @@ restarts or is replaced. Retransmissions have the same sequence number and the s
 """
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from decentra.config.formats import FIRST_FORMAT_WITH_OUTLIER_BOUND
 from decentra.errors import Refused, describe_error
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.network.links import Links
@@ -51,7 +51,7 @@ class _Receipt:
     expires_at: float  # after this time, assume that the reducer has lost the delta
 
 
-class DeltaPusher:
+class DeltaPusher(ABC):
     """Sends pending deltas to their reducers, with at most one request per reducer at a time.
 
     Attributes:
@@ -109,8 +109,7 @@ class DeltaPusher:
     def outgoing(self, fragment: FragmentId, delta: Delta) -> OutgoingDelta:
         """Returns a delta's header and packet, tagged with the id of the current host process."""
         delta_id = replace(delta.delta_id, term_id=self._view.state.term.id)
-        manifest = self._view.state.manifest
-        has_steps = not manifest.is_sync and manifest.format >= FIRST_FORMAT_WITH_OUTLIER_BOUND
+        has_steps = self._view.state.rules.codecs.reports_steps
         header = DeltaHeader(
             fragment,
             delta_id,
@@ -122,10 +121,7 @@ class DeltaPusher:
         return OutgoingDelta(header, delta.packet)
 
     def _next_delta(self, fragment: FragmentId, reducer: PeerId) -> OutgoingDelta | None:
-        """Returns the delta to send to a fragment's reducer, or None if there is nothing to send.
-
-        In an asynchronous run, this also reports a reducer that has not merged the delta in time.
-        """
+        """Returns the delta to send to a fragment's reducer, or None if there is none."""
         delta = self._trainer_sync.trackers[fragment].delta
         if delta is None:
             if fragment not in self._untrained:
@@ -143,14 +139,11 @@ class DeltaPusher:
         if loop_time() < receipt.expires_at:
             self.changed.set_at(receipt.expires_at)
             return None
-        # Synchronous rounds can take days, so resend only if the host is waiting for this peer.
-        if state.manifest.is_sync:
-            if self._view.peer(self._view.local_peer).name in self._view.swarm.clock.awaited:
-                return outgoing
-            self._receipts[fragment] = replace(receipt, first_sent_at=loop_time())
-            return None
-        self._report_failed_reducer(reducer)
-        return outgoing
+        return outgoing if self._handle_overdue(fragment, receipt) else None
+
+    @abstractmethod
+    def _handle_overdue(self, fragment: FragmentId, receipt: _Receipt) -> bool:
+        """Handles a delivered delta that was not merged in time. Returns whether to resend it."""
 
     def _matches_receipt(self, receipt: _Receipt, outgoing: OutgoingDelta, reducer: PeerId) -> bool:
         return (
@@ -192,7 +185,7 @@ class DeltaPusher:
         previous = self._receipts.get(header.fragment)
         if previous is not None and self._matches_receipt(previous, outgoing, reducer):
             sent_at = previous.first_sent_at
-        base_timeout_s = self._view.state.manifest.rounds.straggler_timeout_s + timing.IDLE_S
+        base_timeout_s = self._view.state.rules.pacing.straggler_timeout_s + timing.IDLE_S
         expires_at = loop_time() + max(base_timeout_s, TIMEOUT_FACTOR * (loop_time() - sent_at))
         receipt = _Receipt(header.delta_id, reducer, process, sent_at, expires_at)
         self._receipts[header.fragment] = receipt
@@ -205,3 +198,22 @@ class DeltaPusher:
         for header, packet in deltas:
             if not self._local_queues.receive(reducer, header, packet, loop_time()):
                 raise Refused(f"the delta of {header.fragment} cannot be merged")
+
+
+class SyncDeltaPusher(DeltaPusher):
+    """Resends a delta only if the host is waiting for this peer, because a round can take days."""
+
+    def _handle_overdue(self, fragment: FragmentId, receipt: _Receipt) -> bool:
+        view = self._view
+        if view.peer(view.local_peer).name in view.swarm.clock.awaited:
+            return True
+        self._receipts[fragment] = replace(receipt, first_sent_at=loop_time())
+        return False
+
+
+class AsyncDeltaPusher(DeltaPusher):
+    """Resends an overdue delta, and reports its reducer as failed."""
+
+    def _handle_overdue(self, fragment: FragmentId, receipt: _Receipt) -> bool:
+        self._report_failed_reducer(receipt.reducer)
+        return True

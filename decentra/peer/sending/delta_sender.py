@@ -22,7 +22,6 @@ from decentra.peer.sending.departure import Departure
 from decentra.peer.sending.sender import Sender
 from decentra.peer.tasks import Signal, loop_time, report_failure
 from decentra.protocol import log, validation
-from decentra.protocol.evaluation import FIRST_FORMAT_WITH_FINAL_LOSSES
 
 
 class DeltaSender(Sender):
@@ -75,8 +74,8 @@ class DeltaSender(Sender):
 
     @property
     def owes_evaluation(self) -> bool:
-        is_understood = self._view.state.manifest.format >= FIRST_FORMAT_WITH_FINAL_LOSSES
-        return is_understood and self._trainer.totals.owes_evaluation
+        is_awaited = self._view.state.rules.pacing.awaits_final_losses
+        return is_awaited and self._trainer.totals.owes_evaluation
 
     @property
     def has_ended_loop(self) -> bool:

@@ -22,7 +22,7 @@ The compression error of a delta stays in z, so it becomes part of the next delt
 feedback (arXiv 1901.09847) without a separate buffer.
 
 With many local steps, the compression error of a sparse codec is so large that the peers' live
-weights drift apart. Pretraining runs therefore decay the error, as SparseLoCo does (arXiv
+weights drift apart. Such runs therefore decay the error, as SparseLoCo does (arXiv
 2508.15706, algorithm 1). With b = 1 - `codec.error_decay`:
 
 | when | z |
@@ -32,7 +32,7 @@ weights drift apart. Pretraining runs therefore decay the error, as SparseLoCo d
 
 If a fragment has a single trainer, no drift is possible, so b is 1.
 
-Without `Manifest.has_residuals`, nobody else keeps what the update's own compression has dropped.
+Without `CodecRules.has_residuals`, nobody else keeps what the update's own compression has dropped.
 The trainer then subtracts its delta only where u is nonzero, and sends the other values again.
 
 Shapes: N is the number of elements in a fragment.
@@ -44,7 +44,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from decentra.config import Manifest
+from decentra.config.rules import CodecRules
 from decentra.config.sections import MAX_PEERS
 from decentra.deltas.compression.codec import SPARSE_CODECS
 from decentra.deltas.compression.decoded import DecodedPacket
@@ -102,7 +102,7 @@ class DeltaTracker:
 
     Attributes:
         fragment: The layout of the fragment's tensors.
-        manifest: The run's immutable configuration.
+        codecs: How the deltas are encoded and counted.
         delta: The delta that is in flight.
         counted_tokens: The token counts that must not be reported again. They cover merged deltas,
             and any training before this fragment was assigned to the peer.
@@ -111,7 +111,7 @@ class DeltaTracker:
     """
 
     fragment: Fragment
-    manifest: Manifest
+    codecs: CodecRules
     delta: Delta | None = None
     counted_tokens: tuple[int, ...] = ()
     num_steps: int = 0
@@ -141,26 +141,25 @@ class DeltaTracker:
             num_trainers: The number of peers that train the fragment now, apart from other guests.
 
         Returns:
-            The delta, which is now in flight. In an asynchronous run, None if the fragment has not
-                been trained on any new tokens.
+            The delta, which is now in flight. None if the fragment has not been trained on any new
+                tokens, and the run takes no empty deltas.
 
         Raises:
             TrainingError: The live weights are not finite.
         """
         assert self.delta is None, "only one delta of a fragment is in flight at a time"
         tokens = self._new_tokens(progress, is_last=is_last)
-        if not any(tokens) and not self.manifest.is_sync:  # sync rounds also need empty deltas
+        if sum(tokens) < self.codecs.min_tokens:
             self.num_steps = progress.num_steps
             self.is_complete = True
             return None
         codec = get_delta_codec(
-            self.fragment, self.manifest, is_last=is_last, num_trainers=num_trainers
+            self.fragment, self.codecs, is_last=is_last, num_trainers=num_trainers
         )
-        is_coarse = needs_final_flush(codec, self.manifest)
-        if is_coarse and not self.manifest.is_sync:
-            # Deltas are weighted by their token counts. Carry half of the tokens over to the next
-            # delta, which contains this delta's compression error.
-            tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
+        is_coarse = needs_final_flush(codec, self.codecs)
+        if is_coarse:
+            divisor = self.codecs.coarse_token_divisor
+            tokens = tuple(-(-num_tokens // divisor) for num_tokens in tokens)
 
         num_new_steps = max(0, progress.num_steps - self.num_steps)
         delta_N = torch.sub(live_N, weights_N)
@@ -174,7 +173,7 @@ class DeltaTracker:
             is_coarse=is_coarse,
             sparse=decode_packet(packet, self.fragment) if codec in SPARSE_CODECS else None,
             norm=float(delta_N.norm()) if is_last else math.inf,
-            error_decay=0.0 if num_trainers == 1 else self.manifest.codec.error_decay,
+            error_decay=0.0 if num_trainers == 1 else self.codecs.error_decay,
         )
         return self.delta
 
@@ -198,7 +197,7 @@ class DeltaTracker:
         local_N = delta.decoded(self.fragment).dense()
         if delta.error_decay:
             local_N = (1 - delta.error_decay) * local_N
-        return local_N if self.manifest.has_residuals else torch.where(update_N != 0, local_N, 0.0)
+        return local_N if self.codecs.has_residuals else torch.where(update_N != 0, local_N, 0.0)
 
     def _new_tokens(self, progress: TrainerProgress, *, is_last: bool) -> tuple[int, ...]:
         counted_tokens = self.counted_tokens or (0,) * len(progress.tokens)

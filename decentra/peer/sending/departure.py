@@ -85,7 +85,7 @@ class Departure:
         if is_end_near or not is_done or any(peer.is_live for peer in unfinished):
             return math.inf
         if unfinished:
-            return state.manifest.rounds.lease_s  # they are offline and may reconnect
+            return state.rules.timeouts.lease_s  # they are offline and may reconnect
         return POLL_S
 
     def _reason(self) -> str:

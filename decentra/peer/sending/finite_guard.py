@@ -6,7 +6,7 @@ a new stage, which is a phase of the run with its own learning rate and dataset.
 other peers produce finite values from the same weights.
 """
 
-from collections import defaultdict
+from abc import ABC, abstractmethod
 
 from decentra.ids import PeerId
 from decentra.peer.network.session import ServiceSession
@@ -27,7 +27,7 @@ _LOCAL_HINT = (
 )
 
 
-class FiniteGuard:
+class FiniteGuard(ABC):
     """Decides when a trainer with non-finite values pauses, retries or fails.
 
     Args:
@@ -52,8 +52,6 @@ class FiniteGuard:
         self._num_discarded = 0
         self._num_overflow_reports = 0
         self._conditions = (0, 0)
-        self._paused_at_round = 0
-        self._seen_deltas = defaultdict[PeerId, set[object]](lambda: {None})
 
     @property
     def is_paused(self) -> bool:
@@ -90,10 +88,7 @@ class FiniteGuard:
             return
         self.cause = cause
         self._trainer_sync.trainer.set_step_limit(0)
-        state = self._session.view.state
-        self._paused_at_round = state.num_rounds
-        self._seen_deltas.clear()
-        self._seen_deltas.update({peer: {delta} for peer, delta in self._newest_deltas().items()})
+        self._start_counting()
         self._report(
             f"{cause}, so it pauses. It retries when the organiser rolls the run back or starts a "
             f"new stage. Ctrl-C leaves the run. {_LOCAL_HINT}"
@@ -120,25 +115,45 @@ class FiniteGuard:
             peer for peer in view.peers.values() if peer.is_live and peer.peer != view.local_peer
         ]
         num_paused = 1 + sum(peer.counters.is_non_finite for peer in others)
-        is_sync = view.state.manifest.is_sync
-        num_finite = self._count_trained_slices() if is_sync else self._count_delta_senders()
-        return num_finite >= num_paused
+        return self._count_finite_peers() >= num_paused
 
-    def _count_delta_senders(self) -> int:
-        """Returns how many other peers have had new deltas merged since this peer paused."""
-        for peer, delta in self._newest_deltas().items():
-            self._seen_deltas[peer].add(delta)
-        return sum(len(deltas) > NUM_NEW_DELTAS for deltas in self._seen_deltas.values())
+    @abstractmethod
+    def _start_counting(self) -> None:
+        """Records the state of the run at the moment when this peer pauses."""
 
-    def _count_trained_slices(self) -> int:
-        """Returns how many other peers have completed the round that this peer could not train.
+    @abstractmethod
+    def _count_finite_peers(self) -> int:
+        """Returns how many other peers have trained with finite values since this peer paused."""
 
-        Empty deltas are ignored, because a peer with non-finite values sends them before it pauses.
-        """
+
+class SyncFiniteGuard(FiniteGuard):
+    """Counts the other peers that have completed the round that this peer could not train."""
+
+    _paused_at_round: int
+
+    def _start_counting(self) -> None:
+        self._paused_at_round = self._session.view.state.num_rounds
+
+    def _count_finite_peers(self) -> int:
+        # Empty deltas are ignored, because a non-finite peer sends them before it pauses.
         view = self._session.view
         if view.state.num_rounds > self._paused_at_round:
             return sum(map(bool, view.state.closed_rounds[-1].kept))
         return view.swarm.clock.num_trained
+
+
+class AsyncFiniteGuard(FiniteGuard):
+    """Counts the other peers that have had new deltas merged."""
+
+    _seen_deltas: dict[PeerId, set[object]]
+
+    def _start_counting(self) -> None:
+        self._seen_deltas = {peer: {delta} for peer, delta in self._newest_deltas().items()}
+
+    def _count_finite_peers(self) -> int:
+        for peer, delta in self._newest_deltas().items():
+            self._seen_deltas.setdefault(peer, {None}).add(delta)
+        return sum(len(deltas) > NUM_NEW_DELTAS for deltas in self._seen_deltas.values())
 
     def _newest_deltas(self) -> dict[PeerId, tuple[int, str]]:
         """Returns the sequence number and the process of each other peer's newest merged delta."""

@@ -29,9 +29,9 @@ class Sender(ABC):
         replica: This peer's copy of the global weights.
         trainer_sync: The link to the trainer, which also tracks its unmerged deltas.
         pusher: Uploads the deltas.
+        guard: Pauses the trainer while its steps are not finite.
         deps: This peer's I/O interfaces, including the worker thread and the event sink.
         wakeup: A signal that is set when `step` may have work.
-        guard: Pauses the trainer while its steps are not finite.
     """
 
     process: str
@@ -39,13 +39,13 @@ class Sender(ABC):
     replica: Replica
     trainer_sync: TrainerSync
     pusher: DeltaPusher
+    guard: FiniteGuard
     deps: Dependencies
 
     def __post_init__(self) -> None:
         self.wakeup = Signal(self.session.changed, self.replica.progressed, self.pusher.changed)
         self._view = self.session.view
         self._trainer = self.trainer_sync.trainer
-        self.guard = FiniteGuard(self.session, self.trainer_sync, self.deps.events)
         first_id = DeltaId(self.process, 0)
         self._encoder = DeltaEncoder(
             first_id, self.replica.weights, self.trainer_sync, self.deps, self._view, self.guard

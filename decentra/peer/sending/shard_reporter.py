@@ -7,7 +7,7 @@ a run may have a different dataset.
 
 import asyncio
 
-from decentra.config import DatasetSpec
+from decentra.config.dataset import DatasetSpec
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.tasks import loop_time

@@ -86,7 +86,7 @@ class SliceSender(Sender):
         self.guard.update()
         if self._is_trial is None and view.is_current and view.peer(view.local_peer).name:
             state = view.state
-            is_alone = state.manifest.stop.peers == 1 and len(state.participants) <= 1
+            is_alone = state.rules.admission.num_awaited == 1 and len(state.participants) <= 1
             has_started = is_alone or bool(state.closed_rounds)
             self._is_trial = self._trainer.totals.has_own_end and not has_started
             if self._is_trial:
@@ -98,7 +98,7 @@ class SliceSender(Sender):
         current = self._slice
         schedule = TrainerSchedule(
             view.swarm.clock,
-            view.state.manifest.stop.epochs,
+            view.state.rules.slices.epochs,
             num_rounds=view.state.num_rounds,
             weights_to_validate=self._weights_to_validate(),
             end_reason=self._end_reason,
@@ -186,7 +186,7 @@ class SliceSender(Sender):
         num_missed_steps = participation.num_missed_steps(state, participant.name, size)
         await self._drop_unmerged()
         await self._trainer.settle()
-        steps = size.steps_in_round(number, state.manifest.stop.num_sync_rounds)
+        steps = size.steps_in_round(number, state.rules.slices.num_rounds)
         step_limit = self._trainer.totals.num_steps + len(steps)
         self._slice = _Slice(number, weights, start, steps, step_limit, num_missed_steps)
         return True

@@ -28,7 +28,7 @@ from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import log
 from decentra.runtime.system import map_in_threads
 from decentra.storage.fragment_files import AppliedUpdate
-from decentra.storage.fragment_store import ROUNDS_PER_CHECKPOINT, FragmentStore, decode_weights
+from decentra.storage.fragment_store import FragmentStore, decode_weights
 from decentra.storage.replica_state import PendingChange
 
 Packer = Callable[[Tensor], Tensor]  # `ModelFunctions.pack` for one fragment
@@ -112,12 +112,18 @@ class BatchResult:
 
 
 def apply_batch(
-    jobs: Sequence[ApplyJob], is_sync: bool = False, num_threads: int = 1
+    jobs: Sequence[ApplyJob], checkpoint_rounds: int | None = None, num_threads: int = 1
 ) -> BatchResult:
     """Applies one change per fragment, and writes any checkpoints that are due. Blocking.
 
     Errors are returned rather than raised, because other fragments may already have been modified
     in place.
+
+    Args:
+        jobs: The changes, at most one for each fragment.
+        checkpoint_rounds: The rounds between two checkpoints, if all fragments take theirs in the
+            same round. Otherwise each store decides for itself.
+        num_threads: The number of fragments to update in parallel.
     """
     result = BatchResult()
 
@@ -138,7 +144,7 @@ def apply_batch(
     )
     if result.disk_error is not None:
         return result
-    result.applied = [_checkpoint_if_due(applied, is_sync) for applied in result.applied]
+    result.applied = [_checkpoint_if_due(applied, checkpoint_rounds) for applied in result.applied]
     return result
 
 
@@ -221,12 +227,12 @@ def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor)
         live.memory.put("shift", change.fragment, difference_N)
 
 
-def _checkpoint_if_due(applied: AppliedChange, is_sync: bool) -> AppliedChange:
+def _checkpoint_if_due(applied: AppliedChange, checkpoint_rounds: int | None) -> AppliedChange:
     store = applied.store
     is_due = store.needs_checkpoint
-    if is_sync and applied.change.update is not None:
+    if checkpoint_rounds and applied.change.update is not None:
         state = applied.change.fragment_state
-        is_due = (state.round or state.num_updates) % ROUNDS_PER_CHECKPOINT == 0
+        is_due = (state.round or state.num_updates) % checkpoint_rounds == 0
     if not is_due:
         return applied
     try:

@@ -38,7 +38,7 @@ class EarlierRounds(ABC):
         self._state = state
         self._weights = weights
         self._deps = deps
-        self._retention = make_retention(state.manifest)
+        self._retention = make_retention(state.rules)
         self._recent: dict[int, RestorePoint] = {}  # by round, oldest first
         self._invalidated: set[RoundCheckpoint] = (
             set()
@@ -106,12 +106,6 @@ class EarlierRounds(ABC):
                 stored[point] = index
         return stored
 
-    def newest_closed(self) -> tuple[RestorePoint, RoundIndex] | None:
-        """Returns the latest completed round of a synchronous run that can be reconstructed."""
-        stored = self.stored()
-        newest = max(filter(self._state.has_round, stored), default=None)
-        return None if newest is None else (newest, stored[newest])
-
     def _get_index(self, point: RestorePoint) -> RoundIndex | None:
         fragments = (store.files.until(point.entry) for store in self._weights.values())
         index = RoundIndex(tuple(filter(None, fragments)))
@@ -145,18 +139,6 @@ class EarlierRounds(ABC):
             if is_new and (is_due or point.round in self._state.milestones):
                 await self._add_checkpoint(point, self._get_index(point))
 
-    async def checkpoint_newest_closed(self) -> None:
-        """Checkpoints the latest completed round before the host downloads newer weights.
-
-        If the download fails partway, the host has fragments from different rounds. It can then
-        roll back to this checkpoint to get a consistent model.
-
-        Raises:
-            OSError: The disk is full.
-        """
-        if newest := self.newest_closed():
-            await self._add_checkpoint(*newest)
-
     async def _add_checkpoint(self, point: RestorePoint, index: RoundIndex | None) -> None:
         if index is None or any(
             existing.point.round == point.round for existing in self.checkpoints
@@ -187,6 +169,24 @@ class SyncEarlierRounds(EarlierRounds):
 
     The run repeats the rounds that were rolled back, which invalidates their milestones.
     """
+
+    def newest_closed(self) -> tuple[RestorePoint, RoundIndex] | None:
+        """Returns the latest completed round that can be reconstructed."""
+        stored = self.stored()
+        newest = max(filter(self._state.has_round, stored), default=None)
+        return None if newest is None else (newest, stored[newest])
+
+    async def checkpoint_newest_closed(self) -> None:
+        """Checkpoints the latest completed round before the host downloads newer weights.
+
+        If the download fails partway, the host has fragments from different rounds. It can then
+        roll back to this checkpoint to get a consistent model.
+
+        Raises:
+            OSError: The disk is full.
+        """
+        if newest := self.newest_closed():
+            await self._add_checkpoint(*newest)
 
     def _update(self, *, is_rollback: bool, ends_stage: bool) -> None:
         point = self._current_point()

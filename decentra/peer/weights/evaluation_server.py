@@ -65,7 +65,7 @@ class EvaluationServer:
             return None
         try:
             for fragment in map(self.weights.layout.__getitem__, fragments):
-                request = GetBlob(state.manifest.initial_checkpoint[fragment.id])
+                request = GetBlob(state.rules.weights.initial[fragment.id])
                 blob = await self.links.download(request, FLOAT_BYTES * fragment.num_elements)
                 await self.deps.compute(_fill_blob, self.trainer.memory, fragment, blob)
         except TRANSIENT_ERRORS as error:

@@ -86,9 +86,9 @@ class Fetcher:
 
     def can_compute(self, change: PendingChange) -> bool:
         """Returns whether a change's payload is initial weights that this peer can compute."""
-        manifest = self._view.state.manifest
-        is_initial = change.digest == manifest.initial_checkpoint[change.fragment]
-        return is_initial and manifest.model.has_new_adapter
+        rules = self._view.state.rules.weights
+        is_initial = change.digest == rules.initial[change.fragment]
+        return is_initial and rules.are_initial_computed
 
     def has_started(self, fragment: FragmentId) -> bool:
         """Returns whether a payload for a fragment is being fetched, or waits to be applied."""

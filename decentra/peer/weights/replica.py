@@ -11,17 +11,18 @@ three steps:
 2. The `Fetcher` downloads its payload, a content-addressed file (blob).
 3. `step` applies the payload to the replica (the committed weights) and to the trainer's model.
 
-In a run that trains a new adapter, the initial weights can be computed locally. A new peer that
-receives the complete log then replays it from the start instead of downloading the weights.
+In some runs, the initial weights can be computed locally. A new peer that receives the complete log
+then replays it from the start instead of downloading the weights.
 
 A storage peer has no trainer, and only serves the weights.
 """
 
 import asyncio
 import io
-from collections.abc import Callable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import BinaryIO
+from typing import BinaryIO, ClassVar
 
 from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.errors import IntegrityError
@@ -34,9 +35,7 @@ from decentra.peer.tasks import Signal, loop_time, report_failure, uncancellable
 from decentra.peer.weights.apply import AppliedChange, ApplyJob, apply_batch
 from decentra.peer.weights.backlog import Backlog
 from decentra.peer.weights.earlier_rounds import (
-    AsyncEarlierRounds,
     EarlierRounds,
-    SyncEarlierRounds,
 )
 from decentra.peer.weights.fetcher import Fetcher, ReadyChange
 from decentra.peer.weights.rescue import Rescue
@@ -44,7 +43,6 @@ from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.peer.weights.weight_table import WeightTable
 from decentra.protocol import lineage, log, timing
 from decentra.protocol.auth.signed_log import Continuation
-from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.requests import GetBlob
 from decentra.storage.fragment_files import FragmentFiles, RoundIndex
 from decentra.storage.replica_state import (
@@ -59,8 +57,8 @@ REQUEST_COST_BYTES = 16 << 10  # the overhead of one request, expressed in bytes
 MAX_SAVED_BYTES_PER_S = 50e3
 
 
-class Replica:
-    """This peer's copy of the run's weights.
+class Replica(ABC):
+    """This peer's copy of the run's weights. `replica_modes` has the subclass for each mode.
 
     Args:
         session: The connection to the coordinator on the host, which streams the log.
@@ -80,6 +78,8 @@ class Replica:
         changed: A signal that is set when changes are applied, the log grows or a fetch finishes.
     """
 
+    _checkpoint_rounds: ClassVar[int | None]  # see `apply_batch`
+
     def __init__(
         self,
         session: ServiceSession,
@@ -88,19 +88,17 @@ class Replica:
         deps: Dependencies,
         trainer_sync: TrainerSync | None,
     ) -> None:
+        self._view = session.view
+        self._state = session.view.state
+        self._deps = deps
         self.weights = weights
         self.backlog = Backlog(session.view)
         self.fetcher = Fetcher(session.view, self.backlog, weights, links, deps.events)
-        state = session.view.state
-        rounds_class = SyncEarlierRounds if state.manifest.is_sync else AsyncEarlierRounds
-        self.earlier_rounds: EarlierRounds = rounds_class(state, weights, deps)
+        self.earlier_rounds = self._make_earlier_rounds()
         self.rescue = Rescue(session.view.state, weights, deps)
         self.has_weights = False
         self.progressed = Signal()
         self.changed = Signal(session.changed, self.fetcher.changed, self.progressed)
-        self._view = session.view
-        self._state = session.view.state
-        self._deps = deps
         self._trainer_sync = trainer_sync
         self._work: FragmentProgress | None = None  # set while loading or restoring weights
         self._to_verify: set[FragmentId] = set()
@@ -108,6 +106,25 @@ class Replica:
         self._has_unsaved_changes = False
         self._save_due_at = 0.0
         self._saved_critical_state: object = None
+
+    # ------------------------------------------------------------ What depends on the mode
+
+    @abstractmethod
+    def _make_earlier_rounds(self) -> EarlierRounds:
+        """Returns the index of earlier rounds."""
+
+    @property
+    @abstractmethod
+    def _awaits_updates(self) -> bool:
+        """Whether the peer cannot continue until its pending updates are applied."""
+
+    @abstractmethod
+    def _find_fallback(self, stuck: Sequence[FragmentId]) -> Mapping[FragmentId, Digest]:
+        """Returns the weights to roll back to if these fragments cannot be downloaded."""
+
+    @abstractmethod
+    async def _prepare_to_replace(self) -> None:
+        """Saves what a rollback would need, before full weights replace a fragment's files."""
 
     # ------------------------------------------------------------ Progress
 
@@ -141,19 +158,12 @@ class Replica:
         return fragment in self.weights and not self.backlog.has(fragment)
 
     def stuck_weights(self) -> tuple[tuple[FragmentId, Digest], ...]:
-        """Returns the fragments that cannot be downloaded, each with a fallback version's hash.
+        """Returns the weights that the host can roll back to, if a fragment cannot be downloaded.
 
-        The host can roll back to these versions. A synchronous run needs all fragments from the
-        same round, so the result then lists every fragment of the latest round that can be
-        restored.
+        The digest is `NO_DIGEST` for a fragment without such weights.
         """
-        digests = self.weights.digests()
-        stuck_fragments = self.fetcher.stuck_fragments()
-        if stuck_fragments and self._state.manifest.is_sync:
-            newest = self.earlier_rounds.newest_closed()
-            digests = {} if newest is None else newest[1].weights
-            stuck_fragments = list(digests) or stuck_fragments
-        return tuple((fragment, digests.get(fragment, NO_DIGEST)) for fragment in stuck_fragments)
+        stuck = self.fetcher.stuck_fragments()
+        return tuple(self._find_fallback(stuck).items()) if stuck else ()
 
     def expects(self, request: GetBlob) -> bool:
         """Returns whether this peer does not have a blob yet, but expects to receive it."""
@@ -204,13 +214,13 @@ class Replica:
             return FragmentProgress(
                 f"catching up with round {num_rounds}", self.weights.num_rounds(), num_rounds
             )
-        if self._state.manifest.is_sync or self._state.is_stopping:
+        if self._awaits_updates:
             return FragmentProgress(
                 f"downloading the updates of round {num_rounds}",
                 num_fragments - num_pending,
                 num_fragments,
             )
-        return None  # in an asynchronous run, pending updates do not block training
+        return None
 
     def _has_all_fragments(self) -> bool:
         return all(fragment in self.weights for fragment in self._state.fragment_states)
@@ -222,7 +232,7 @@ class Replica:
         self._has_unsaved_changes = True
         branch = self._state.branch
         has_lost_commits = self._prepare_for_lost_commits(continuation)
-        is_replay = self._state.number == 0 and self._state.manifest.model.has_new_adapter
+        is_replay = self._state.number == 0 and self._state.rules.weights.are_initial_computed
         for verified in continuation.entries:
             changed_states = self._view.signed_log.append(verified)
             self.earlier_rounds.on_entry(verified.entry)
@@ -380,9 +390,8 @@ class Replica:
             self.backlog.skip_to_newest(fragment)
 
     async def _apply(self, ready: Sequence[ReadyChange]) -> None:
-        replaces_files = any(item.change.update is None for item in ready) and self.has_weights
-        if replaces_files and self._view.is_host and self._state.manifest.is_sync:
-            await self.earlier_rounds.checkpoint_newest_closed()
+        if self.has_weights and any(item.change.update is None for item in ready):
+            await self._prepare_to_replace()
         # Jobs modify tensors in place, so their results must be stored even on cancellation.
         if self._trainer_sync is None:
             await uncancellable(self._apply_batch(ready))
@@ -400,8 +409,9 @@ class Replica:
             await self.rescue.write_pending()
             # The backlog may have changed during the wait for the trainer and the lock.
             jobs = [self._make_job(item) for item in batch if self.backlog.is_next(item.change)]
-            is_sync = self._state.manifest.is_sync
-            result = await self._deps.compute(apply_batch, jobs, is_sync, self._deps.num_threads)
+            result = await self._deps.compute(
+                apply_batch, jobs, self._checkpoint_rounds, self._deps.num_threads
+            )
             for applied in result.applied:
                 self._record_applied(applied)
             if self._trainer_sync is not None:
@@ -513,7 +523,7 @@ class Replica:
 
         A partially loaded model is saved only if that avoids downloading its fragments again.
         """
-        has_initial_weights = self._view.is_host or self._state.manifest.model.has_new_adapter
+        has_initial_weights = self._view.is_host or self._state.rules.weights.are_initial_computed
         return self.has_weights or (bool(self.weights) and not has_initial_weights)
 
     def _is_save_due(self) -> bool:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.weights.weight_table import WeightTable
 from decentra.protocol.log_encoding import parse_entry, without_signature
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.run_state import RunState
 from decentra.runtime.system import shell_command
 from decentra.storage.replica_state import STATE_FILE, ReplicaState
@@ -66,7 +67,7 @@ class Rescue:
         self._pending = None
 
     def _describe(self, saved: ReplicaState) -> RescuedCopy:
-        state = RunState(self.state.manifest)
+        state = new_run_state(self.state.rules)
         for signed in saved.entries:
             number, _, entry = parse_entry(without_signature(signed))
             state.apply(number, entry)

@@ -12,7 +12,7 @@ local steps that have been merged into the global model.
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from copy import copy
 
-from decentra.config import Manifest
+from decentra.config.rules import CodecRules
 from decentra.ids import FragmentId, is_trained
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import MAX_IN_FLIGHT_ELEMENTS, TrainerProxy
@@ -38,13 +38,13 @@ class TrainerSync:
     """
 
     def __init__(
-        self, trainer: TrainerProxy, manifest: Manifest, weights: WeightTable, deps: Dependencies
+        self, trainer: TrainerProxy, codecs: CodecRules, weights: WeightTable, deps: Dependencies
     ) -> None:
         self.trainer = trainer
         self.is_rewinding = False
         self.num_rewinds = 0
         self.num_discarded_tokens = 0
-        self._manifest = manifest
+        self._codecs = codecs
         self._weights = weights
         self._deps = deps
         self._trackers: dict[FragmentId, DeltaTracker] = {}
@@ -166,7 +166,7 @@ class TrainerSync:
         progress = self.trainer.get_progress(fragment)
         return DeltaTracker(
             self._weights.layout[fragment],
-            self._manifest,
+            self._codecs,
             counted_tokens=progress.tokens,
             num_steps=progress.num_steps,
         )

@@ -21,7 +21,8 @@ from typing import Annotated, Any, ClassVar
 import msgpack
 from pydantic import Field
 
-from decentra.config import Manifest, manifest_from_bytes
+from decentra.config.manifest import Manifest
+from decentra.config.parse import manifest_from_bytes
 from decentra.errors import ConfigError, Expired, Refused, RejectedPayload, Revoked
 from decentra.ids import PeerId, Principal, RunId, compute_digest, short
 from decentra.pb import averaging_pb2 as pb

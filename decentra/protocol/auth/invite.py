@@ -17,8 +17,7 @@ from dataclasses import dataclass, field, replace
 
 import msgpack
 
-from decentra.config.formats import UPGRADE_HINT
-from decentra.errors import ConfigError, InviteError
+from decentra.errors import UPGRADE_HINT, ConfigError, InviteError
 from decentra.ids import RunId, is_digest
 from decentra.protocol.addresses import get_relays, is_relayed, split_relayed
 from decentra.runtime.transport.hostnames import LOOPBACK, split_address

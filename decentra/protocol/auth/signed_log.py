@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from decentra.config import Manifest
+from decentra.config.rules import Rules
 from decentra.config.stages import StageSpec
 from decentra.errors import IntegrityError, LogForked, Refused, RejectedPayload
 from decentra.ids import RunId, compute_digest
@@ -38,7 +38,8 @@ from decentra.protocol.log_encoding import (
     without_signature,
 )
 from decentra.protocol.messages import LogPosition, Term
-from decentra.protocol.run_state import FragmentStates, RunState
+from decentra.protocol.modes import new_run_state
+from decentra.protocol.run_state import FragmentStates
 from decentra.protocol.serialization import unsupported_format_error
 from decentra.protocol.stages import STAGE_KIND
 
@@ -93,8 +94,8 @@ class SignedLog:
         position: The position of the latest entry.
     """
 
-    def __init__(self, manifest: Manifest, trust: TrustChain) -> None:
-        self.state = RunState(manifest)
+    def __init__(self, rules: Rules, trust: TrustChain) -> None:
+        self.state = new_run_state(rules)
         self.position = LogPosition()
         self._trust = trust
         self._earlier = deque[_Segment]()  # Segments before the latest snapshot, oldest first.

@@ -84,7 +84,7 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
         _check_role(member, applicant.role)
         return _record_new_invite(state, member, applicant)
 
-    if state.manifest.admission.mode == "invited" and not rights.invite:
+    if not state.rules.admission.is_open and not rights.invite:
         raise Refused("this run admits invited peers only; ask its organiser for an invite")
     if is_observer:
         if applicant.max_uses is not None:
@@ -110,9 +110,7 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
 def check_may_read(state: RunState, invite: str, max_uses: int) -> None:
     """Raises `Refused` if an invite no longer lets anyone but a member read the run."""
     is_exhausted = state.invite_uses[invite] >= max_uses
-    if state.manifest.admission.mode == "open" or not (
-        is_exhausted or invite in state.closed_invites
-    ):
+    if state.rules.admission.is_open or not (is_exhausted or invite in state.closed_invites):
         return
     raise Refused(
         f"this invite is {'used up' if is_exhausted else 'closed'}, and works only on the machine "
@@ -158,7 +156,7 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
     _check_role(member, hello.role)
     _check_single_process(membership, member, hello.process, now)
     if hello.experts is not None:
-        groups = state.manifest.expert_groups()
+        groups = state.rules.experts.groups
         try:
             placement.check_experts(hello.experts, groups)
         except ConfigError as error:
@@ -182,7 +180,7 @@ def _check_share(state: RunState, member: log.Member, hello: Hello) -> None:
             "this run trains experts only, so a peer with 0 experts would train nothing;"
             " ask for at least one, or join as a storage peer"
         )
-    max_owners = state.manifest.admission.max_peers
+    max_owners = state.rules.admission.max_peers
     if not member.experts and len(state.shares()) >= max_owners:
         raise Refused(
             f"the run is full: {max_owners} peers own experts (admission.max_peers),"
@@ -247,11 +245,11 @@ def _replace_hint(state: RunState, member: log.Member) -> str:
 def _is_full(state: RunState, holders: Collection[PeerId], *, is_guest: bool) -> bool:
     """Returns whether a peer finds no free slot. Guests never take the slot of another peer."""
     rivals = [peer for peer in holders if is_guest or not state.is_guest(peer)]
-    return len(rivals) >= state.manifest.admission.max_peers
+    return len(rivals) >= state.rules.admission.max_peers
 
 
 def _describe_full(state: RunState) -> str:
-    return f"the run is full: {state.manifest.admission.max_peers} peers (admission.max_peers)"
+    return f"the run is full: {state.rules.admission.max_peers} peers (admission.max_peers)"
 
 
 def _check_role(member: log.Member, role: Role) -> None:
@@ -269,7 +267,7 @@ def _check_single_process(
     if not membership.has_stream(member.peer):
         return
     record = membership.peers[member.peer]
-    timeout_s = 2 * membership.state.manifest.rounds.heartbeat_s
+    timeout_s = 2 * membership.state.rules.timeouts.heartbeat_s
     if record.is_live and record.process != process and now - record.last_seen_at < timeout_s:
         raise DuplicateProcess(
             f"identity {short(record.peer)} is in use by a running process ({record.name}); every "

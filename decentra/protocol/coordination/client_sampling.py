@@ -11,21 +11,8 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from decentra.config import Manifest
 from decentra.ids import PeerId
 from decentra.protocol.placement import rendezvous
-
-MIN_SAMPLE_SIZE = 16  # no default is lower than this
-# Bounds senders times fragments, and so the size of a round's messages and log entries.
-MAX_DELTAS_PER_SAMPLE = 1 << 14
-
-
-def sample_size(manifest: Manifest) -> int:
-    """Returns the maximum number of trainers that are sampled for one round."""
-    num_fragments = len(manifest.initial_checkpoint) or 1
-    default_size = max(MIN_SAMPLE_SIZE, 2 * num_fragments)  # formats 11 and 13 record no number
-    size_limit = max(MIN_SAMPLE_SIZE, MAX_DELTAS_PER_SAMPLE // num_fragments)
-    return min(manifest.rounds.max_senders or default_size, size_limit)
 
 
 @dataclass

@@ -14,25 +14,23 @@ calls raise an exception only if a peer may not join or connect.
 | `RunState` | holds the state derived from the log, and makes no decisions |
 | `admission`, `Membership`, `ExpertPlacer` | access control, liveness and expert assignment |
 | `ShardAssigner` | assigns the shards of a public dataset to trainers |
-| `Scheduler` | assigns each fragment's reducer, and samples the trainers for each round |
+| `Rounds` | decides who takes part in a round, and when its updates are committed |
 | `validation` | decides which updates may be committed |
 | `Recovery` | rolls the run back if the latest weights are lost |
 | `ProgressTracker` | decides when rounds start, and which trainers take part |
 | `Ending` | decides when the run stops and ends |
 | `results` | records validation losses, and selects the round that is the final result |
 
-In an asynchronous run, a fragment's update is committed as soon as the host has stored it. In a
-synchronous run, the updates of all fragments are committed together.
+`RunState`, `Rounds` and `Ending` have one class for each mode. The other components are the same in
+both.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Set
 from dataclasses import dataclass, replace
 
-from decentra.config import Manifest
-from decentra.config.formats import FIRST_FORMAT_WITH_GUESTS
+from decentra.config.rules import Rules
 from decentra.ids import FragmentId, PeerId
-from decentra.protocol import log, names, participation, results, validation
+from decentra.protocol import log, names, results, validation
 from decentra.protocol.coordination import admission
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.commit_entry import build_commit
@@ -43,7 +41,7 @@ from decentra.protocol.coordination.expert_placer import ExpertPlacer
 from decentra.protocol.coordination.membership import Membership, PeerRecord
 from decentra.protocol.coordination.progress_tracker import ProgressTracker
 from decentra.protocol.coordination.recovery import Recovery
-from decentra.protocol.coordination.scheduler import Scheduler
+from decentra.protocol.coordination.rounds import AsyncRounds, Rounds, SyncRounds
 from decentra.protocol.coordination.shard_assigner import ShardAssigner
 from decentra.protocol.coordination.views import ViewFeed
 from decentra.protocol.messages import (
@@ -57,6 +55,7 @@ from decentra.protocol.messages import (
     Term,
     UpdateReport,
 )
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.run_state import RunState
 from decentra.protocol.shards import ShardReport
 
@@ -103,20 +102,25 @@ class Coordinator:
     seconds on the same monotonic clock.
 
     Args:
-        manifest: The run's configuration.
+        rules: The rules of the run.
         now: The current time.
     """
 
-    def __init__(self, manifest: Manifest, now: float) -> None:
-        self.state = RunState(manifest)
+    def __init__(self, rules: Rules, now: float) -> None:
+        self.state = new_run_state(rules)
         self.membership = Membership(self.state)
-        self.placer = ExpertPlacer(self.membership)
+        self.placer = ExpertPlacer(self.membership, rules.experts)
+        self.rounds: Rounds
+        self.ending: Ending
+        if rules.is_sync:
+            self.rounds = SyncRounds(self.membership, self.placer)
+            self.ending = SyncEnding(self.membership)
+        else:
+            self.rounds = AsyncRounds(self.membership, self.placer)
+            self.ending = AsyncEnding(self.membership, rules.pacing.straggler_timeout_s)
         self.shard_assigner = ShardAssigner(self.membership, started_at=now)
-        self.scheduler = Scheduler(self.membership)
-        self.recovery = Recovery(self.membership)
-        ending_class = SyncEnding if manifest.is_sync else AsyncEnding
-        self.ending: Ending = ending_class(self.membership)
-        self.progress_tracker = ProgressTracker(self.membership)
+        self.recovery = Recovery(self.membership, self.rounds, rules.timeouts.rollback_s)
+        self.progress_tracker = ProgressTracker(self.membership, self.rounds)
         self.views = ViewFeed(self.membership)
         self.clipping = ClippingHistory()
         self._reports: dict[FragmentId, UpdateReport] = {}  # not committed yet
@@ -225,25 +229,25 @@ class Coordinator:
                 return self._revoke(command, now)
             case log.InviteClosed() if command.invite not in state.closed_invites:
                 return self._write(command, now)
-            case log.AdmissionChanged() if state.manifest.format >= FIRST_FORMAT_WITH_GUESTS:
+            case log.AdmissionChanged() if not state.rules.admission.closing_refusal:
                 is_change = command.is_closed != state.is_admission_closed
                 return self._write(command, now) if is_change else []
             case log.Allowed() if command.name not in state.allowed:
                 return self._write(command, now)
-            case log.MembersInvited() if state.manifest.outer.judges_guests:
+            case log.MembersInvited() if state.rules.aggregation.judges_guests:
                 return [] if state.judges_guests else self._write(command, now)
-            case log.Promoted() if state.manifest.format >= FIRST_FORMAT_WITH_GUESTS:
+            case log.Promoted() if not state.rules.admission.promotion_refusal:
                 member = state.find_member(command.name)
                 return [] if member is None or member.is_personal else self._write(command, now)
             case log.Rollback():
                 return self._roll_back(command, now)
             case log.Participant():
-                return self._write(participation.with_invitee(state, command), now)
+                return self._write(self.rounds.expect(command), now)
             case ParticipantCommand():
                 return self._change_participants(command, now)
             case log.Ended() if not state.is_over:
                 reason = state.stop_reason or command.reason
-                return self._write(log.Ended(reason, results.select_result(state)), now)
+                return self._write(log.Ended(reason, self.ending.select_result()), now)
             case log.Resumed() if state.is_over:
                 return self._write(command, now)
             case log.Staged() if state.accepts_stage(command):
@@ -265,7 +269,7 @@ class Coordinator:
 
     def commit(self, now: float) -> list[Effect]:
         """Finishes a batch of events: updates the plan, and commits valid updates as one entry."""
-        self.scheduler.replan()
+        self.rounds.replan()
         effects = self._write(self.progress_tracker.due_start(), now)
         effects += self._commit_updates(now)
         effects += self._write(self.ending.due_end(now), now)
@@ -311,7 +315,7 @@ class Coordinator:
         return effects
 
     def _rebalance_experts(self, now: float, abandoned: Collection[int] = ()) -> list[Effect]:
-        return self._write_all(self.placer.rebalance(now, abandoned), now)
+        return self._write_all(self.rounds.rebalance(now, abandoned), now)
 
     def _stop_waiting(self, command: log.Stopping, now: float) -> list[Effect]:
         """Handles a repeated `stop`: stops waiting for trainers, or otherwise ends the run."""
@@ -339,15 +343,10 @@ class Coordinator:
 
     def _change_participants(self, command: ParticipantCommand, now: float) -> list[Effect]:
         state = self.state
-        known_skeletons = set(map(names.skeleton, state.participants))
-        entries: list[log.Entry] = []
-        for name, invite in command.invited if state.manifest.is_sync else ():
-            member = state.find_member(name)
-            if names.skeleton(name) not in known_skeletons:
-                entries.append(log.Participant(member.name if member else name, invite))
+        entries: list[log.Entry] = [*self.rounds.expect_named(command.invited)]
         excused = self._absent_names(now) if command.excuses_absent else command.excused
         entries += [replace(state.participants[name], is_excused=True) for name in excused]
-        names_all_peers = bool(command.invited) and state.manifest.stop.peers is None
+        names_all_peers = bool(command.invited) and state.rules.admission.num_awaited is None
         if (command.excuses_absent or names_all_peers) and not state.may_merge:
             entries.append(log.Started())
         return self._write_all(entries, now)
@@ -379,9 +378,7 @@ class Coordinator:
         reports = [
             report for _, report in sorted(self._reports.items()) if self._is_mergeable(report)
         ]
-        if state.manifest.is_sync and not participation.is_complete(
-            state, self._complete_senders(reports)
-        ):
+        if not self.rounds.is_ready(reports):
             return []
         self._reports.clear()
         if not reports or state.is_over or self.ending.are_weights_final or not state.may_merge:
@@ -393,25 +390,13 @@ class Coordinator:
         rounds_before = state.num_rounds
         effects = self._declare_formats({sender.peer for sender in entry.senders}, now)
         effects += self._write(entry, now)
-        effects += self._write_all(self.placer.rebalance_for_round(), now)
+        has_ended_round = state.num_rounds > rounds_before
+        effects += self._write_all(self.rounds.after_commit(has_ended_round=has_ended_round), now)
         self.clipping.record(entry)
         self._committed_at = now
-        if state.num_rounds > rounds_before:
+        if has_ended_round:
             self._round_timer.record_round(now)
-            self.scheduler.on_round_end()
         return effects
-
-    def _complete_senders(self, reports: Iterable[UpdateReport]) -> list[PeerId]:
-        """Returns the peers whose deltas in these updates cover all fragments that they train."""
-        fragments = defaultdict(set)
-        for report in reports:
-            for delta in report.included:
-                fragments[delta.peer].add(report.fragment)
-        return [
-            peer
-            for peer in fragments
-            if participation.is_complete_slice(self.state, peer, fragments[peer])
-        ]
 
     def _declare_formats(self, peers: Set[PeerId], now: float) -> list[Effect]:
         """Logs the prompt format of each of these peers if it has changed.
@@ -457,7 +442,7 @@ class Coordinator:
 
     @property
     def plan(self) -> Plan:
-        return self.scheduler.plan
+        return self.rounds.plan
 
     def admitted_trainers(self) -> list[PeerRecord]:
         """Returns the trainers that are present or left recently, but no guests or revoked ones."""
@@ -468,7 +453,7 @@ class Coordinator:
     def waits_for(self, now: float) -> str:
         """Returns a human-readable description of what the run is doing or waiting for."""
         round_age_s = max(0.0, now - self._committed_at)
-        return describe_wait(self.recovery, self.views.clock, round_age_s)
+        return describe_wait(self.recovery, self.rounds, self.views.clock, round_age_s)
 
     def is_stalled(self, now: float) -> bool:
         """Returns whether the run is blocked, or is far slower than in recent rounds."""

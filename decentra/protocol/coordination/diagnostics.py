@@ -15,6 +15,7 @@ from decentra.protocol import log, participation
 from decentra.protocol.coordination.ending import NOTABLE_WAIT_S
 from decentra.protocol.coordination.membership import Membership
 from decentra.protocol.coordination.recovery import Recovery
+from decentra.protocol.coordination.rounds import Rounds
 from decentra.protocol.messages import ClockView
 from decentra.protocol.names import MAX_LISTED_PEERS, list_peers
 
@@ -92,7 +93,9 @@ class RoundTimer:
         return age_s > STALL_FACTOR * max(self._durations_s, default=math.inf)
 
 
-def describe_wait(recovery: Recovery, progress: ClockView, round_age_s: float) -> str:
+def describe_wait(
+    recovery: Recovery, rounds: Rounds, progress: ClockView, round_age_s: float
+) -> str:
     """Returns a human-readable description of what the run is doing or waiting for."""
     membership = recovery.membership
     state = membership.state
@@ -112,9 +115,7 @@ def describe_wait(recovery: Recovery, progress: ClockView, round_age_s: float) -
     if state.progress == 1:
         return "the run's budget is exhausted; waiting for the host to receive the final weights"
     if progress.waits_for:
-        return progress.waits_for + (
-            _excuse_hint(membership, progress) if progress.is_notable else ""
-        )
+        return progress.waits_for + (_excuse_hint(rounds, progress) if progress.is_notable else "")
     if state.open_round is not None and participation.expected(state):
         return f"round {state.open_round} has received all deltas, and the host is merging them"
     if state.open_round is not None:
@@ -155,18 +156,11 @@ def _is_disk_full(membership: Membership) -> bool:
     return host is not None and host.peer in host.failed_peers
 
 
-def _excuse_hint(membership: Membership, progress: ClockView) -> str:
+def _excuse_hint(rounds: Rounds, progress: ClockView) -> str:
     """Suggests `decentra excuse` to skip the awaited peers. Returns "" if none would remain."""
     # Without names, the command excuses all absent participants.
     names = () if progress.is_held_up else progress.awaited
-    remaining = {trainer.name for trainer in membership.present_trainers()}
-    if membership.state.manifest.is_sync:
-        remaining &= {
-            participant.name
-            for participant in participation.expected(membership.state)
-            if participant.data_size
-        }
-    remaining -= set(names)
+    remaining = rounds.contributor_names() - set(names)
     if not remaining or len(names) > MAX_LISTED_PEERS:
         return ""
     command = shlex.join(["decentra", "excuse", "RUN_DIR", *names])

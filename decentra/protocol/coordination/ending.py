@@ -19,7 +19,7 @@ import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
 
-from decentra.ids import PeerId, get_fragment_module, is_trained
+from decentra.ids import Digest, PeerId, get_fragment_module, is_trained
 from decentra.protocol import log, participation, results, timing, validation
 from decentra.protocol.coordination.membership import Membership, PeerRecord
 from decentra.protocol.messages import NO_DIGEST, ClockView
@@ -57,7 +57,6 @@ class _FinalWait:
     is_for_losses: bool = False
 
 
-@dataclass
 class Ending(ABC):
     """Decides when to write the `log.Stopping` and `log.Ended` entries.
 
@@ -65,9 +64,10 @@ class Ending(ABC):
         membership: The run's peers and their liveness.
     """
 
-    membership: Membership
-    _wait: _FinalWait | None = None
-    _restarted_at: float = -math.inf
+    def __init__(self, membership: Membership) -> None:
+        self.membership = membership
+        self._wait: _FinalWait | None = None
+        self._restarted_at = -math.inf
 
     def on_new_term(self, now: float) -> None:
         """Restarts the trainers' grace period if the host restarts after the last round.
@@ -89,7 +89,7 @@ class Ending(ABC):
         if not state.is_stopping or state.is_over:
             self._wait = None
         elif self._wait is None:
-            self._wait = _FinalWait(now, is_for_losses=state.manifest.is_sync)
+            self._wait = self._first_wait(now)
 
     @property
     def are_weights_final(self) -> bool:
@@ -118,7 +118,7 @@ class Ending(ABC):
         if not (wait.is_for_losses or wait.is_interrupted):
             self._wait = _FinalWait(now, is_for_losses=True)
             return self.due_end(now)
-        return log.Ended(state.stop_reason, results.select_result(state))
+        return log.Ended(state.stop_reason, self.select_result())
 
     def awaited(self, now: float) -> list[PeerRecord]:
         """Returns the trainers that the run is waiting for before it ends."""
@@ -137,7 +137,6 @@ class Ending(ABC):
         )
         if len(names) > MAX_LISTED_PEERS:
             names = [f"more than {MAX_LISTED_PEERS} peers"]
-        state = self.membership.state
         last_messages = "evaluations" if self.are_weights_final else "deltas"
         subject = f"the last {last_messages} of {', '.join(names)}"
         if not awaited:
@@ -146,12 +145,20 @@ class Ending(ABC):
             progress,
             waits_for=f"the run is ending; waiting for {subject}",
             is_notable=now >= self._wait.started_at + NOTABLE_WAIT_S,
-            final_weights=(
-                state.weights
-                if self.are_weights_final and not state.manifest.is_sync
-                else NO_DIGEST
-            ),
+            final_weights=self._weights_to_announce(),
         )
+
+    @abstractmethod
+    def select_result(self) -> log.Result | None:
+        """Returns the round that is the run's result, or None if that is always the last one."""
+
+    @abstractmethod
+    def _first_wait(self, now: float) -> _FinalWait:
+        """Returns the wait that begins when the run stops."""
+
+    @abstractmethod
+    def _weights_to_announce(self) -> Digest:
+        """Returns the final weights, if the trainers cannot tell from the log that they are."""
 
     @abstractmethod
     def _is_trained(self) -> bool:
@@ -171,6 +178,15 @@ class Ending(ABC):
 
 class SyncEnding(Ending):
     """Waits for the final validation losses of all connected trainers."""
+
+    def select_result(self) -> log.Result:
+        return results.select_result(self.membership.state)
+
+    def _first_wait(self, now: float) -> _FinalWait:
+        return _FinalWait(now, is_for_losses=True)
+
+    def _weights_to_announce(self) -> Digest:
+        return NO_DIGEST
 
     def _is_trained(self) -> bool:
         # The run keeps going until the host has the final weights. If the host cannot get them, the
@@ -203,14 +219,25 @@ class SyncEnding(Ending):
 class AsyncEnding(Ending):
     """Waits for the final deltas, and then for the losses of the weights that they produce."""
 
+    def __init__(self, membership: Membership, straggler_timeout_s: float) -> None:
+        super().__init__(membership)
+        self._min_patience_s = max(GRACE_S, 2 * straggler_timeout_s)
+
+    def select_result(self) -> None:
+        return None
+
+    def _first_wait(self, now: float) -> _FinalWait:
+        return _FinalWait(now)
+
+    def _weights_to_announce(self) -> Digest:
+        return self.membership.state.weights if self.are_weights_final else NO_DIGEST
+
     def _is_trained(self) -> bool:
         return self.membership.state.progress == 1
 
     def _find_awaited(self, wait: _FinalWait, now: float) -> list[PeerRecord]:
-        state = self.membership.state
         first_half_s = wait.half_finished_at - wait.started_at
-        patience_s = max(GRACE_S, 2 * state.manifest.rounds.straggler_timeout_s, first_half_s)
-        if now >= wait.half_finished_at + patience_s:
+        if now >= wait.half_finished_at + max(self._min_patience_s, first_half_s):
             return []
         if wait.is_for_losses:
             trainers = self.membership.present_trainers()

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from decentra.config.rules import ExpertRules
 from decentra.errors import Refused
 from decentra.ids import name_experts
 from decentra.protocol import log, participation, placement
@@ -26,10 +27,12 @@ class ExpertPlacer:
 
     Attributes:
         membership: The run's peers and their liveness.
+        rules: The run's experts, and how they are shared out.
         orphaned_since: Maps each orphaned expert to the time when it lost its last trainer.
     """
 
     membership: Membership
+    rules: ExpertRules
     orphaned_since: dict[int, float] = field(default_factory=dict)
 
     def assign_experts(self, hello: Hello, now: float) -> tuple[int, ...]:
@@ -38,7 +41,7 @@ class ExpertPlacer:
         Raises:
             Refused: Expert subsets are fixed, and the trainer's invite does not allow its request.
         """
-        if self.membership.state.manifest.placement.has_fixed_shares:
+        if self.rules.has_fixed_shares:
             return self._fixed_share(hello)
         return self._movable_experts(hello, now)
 
@@ -54,9 +57,7 @@ class ExpertPlacer:
         Returns:
             The entries for the trainers whose experts change.
         """
-        state = self.membership.state
-        manifest = state.manifest
-        if state.is_stopping or manifest.placement.has_fixed_shares or manifest.is_sync:
+        if self.membership.state.is_stopping or self.rules.has_fixed_shares:
             return []
         # A guest's work on an expert counts only beside a member's, so it covers nothing.
         present = self.membership.without_guests(self.membership.present_trainers())
@@ -65,17 +66,14 @@ class ExpertPlacer:
         self.orphaned_since = {expert: self.orphaned_since.get(expert, now) for expert in orphans}
         due_experts = set()
         for expert, orphaned_at in self.orphaned_since.items():
-            if expert in abandoned or now >= orphaned_at + manifest.placement.adoption_timeout_s:
+            if expert in abandoned or now >= orphaned_at + self.rules.adoption_timeout_s:
                 due_experts.add(expert)
         return self._reassign(due_experts, trainers)
 
     def rebalance_for_round(self) -> list[log.Placed]:
-        """Rebalances the experts of a synchronous run at the start of a round.
-
-        Reassigning an expert later in the round would invalidate the trainer's local steps.
-        """
+        """Rebalances the experts among the participants of the round that has just opened."""
         state = self.membership.state
-        if state.open_round is None or state.manifest.placement.has_fixed_shares:
+        if state.open_round is None or self.rules.has_fixed_shares:
             return []
         trainers = self._expected_trainers()
         return self._reassign(self._orphans(trainers), trainers)
@@ -87,8 +85,7 @@ class ExpertPlacer:
     def _reassign(
         self, due_experts: Collection[int], trainers: list[PeerRecord]
     ) -> list[log.Placed]:
-        manifest = self.membership.state.manifest
-        groups = manifest.expert_groups()
+        groups = self.rules.groups
         reassignable = {
             record.peer: record.experts for record in trainers if not record.chose_experts
         }
@@ -99,26 +96,21 @@ class ExpertPlacer:
             # A new peer may leave before it has downloaded the weights, so until then it does not
             # count as covering its experts.
             loaded = {record.peer: record.experts for record in trainers if record.has_weights}
-            changes = placement.release_group(
-                groups, manifest.experts_per_peer, reassignable, loaded
-            )
+            changes = placement.release_group(groups, self.rules.share_size(), reassignable, loaded)
         return [log.Placed(peer, experts) for peer, experts in changes.items()]
 
     def _orphans(self, trainers: list[PeerRecord]) -> list[int]:
-        manifest = self.membership.state.manifest
         covered_experts = {expert for trainer in trainers for expert in trainer.experts}
-        return [
-            expert for expert in range(manifest.model.num_experts) if expert not in covered_experts
-        ]
+        return [expert for expert in range(self.rules.num_experts) if expert not in covered_experts]
 
     def _fixed_share(self, hello: Hello) -> tuple[int, ...]:
         """Returns the trainer's current experts, plus any additional experts that it requests."""
         state = self.membership.state
-        groups = state.manifest.expert_groups()
+        groups = self.rules.groups
         member = state.members[hello.peer]
         owned = member.experts
         shares = [share.experts for share in state.shares()]
-        default_size = len(owned) or state.manifest.default_share_size(len(shares))
+        default_size = len(owned) or self.rules.share_size(len(shares))
         default = placement.grow_share(owned, default_size, groups, shares)
         if hello.experts is not None:
             requested = placement.check_experts((*owned, *hello.experts), groups)
@@ -152,15 +144,12 @@ class ExpertPlacer:
         )
 
     def _movable_experts(self, hello: Hello, now: float) -> tuple[int, ...]:
-        manifest = self.membership.state.manifest
-        groups = manifest.expert_groups()
+        groups = self.rules.groups
         if hello.experts is not None:
             return placement.check_experts(hello.experts, groups)
 
-        num_requested = (
-            manifest.experts_per_peer if hello.num_experts is None else hello.num_experts
-        )
-        num_requested = min(num_requested, manifest.model.num_experts)
+        num_requested = self.rules.share_size() if hello.num_experts is None else hello.num_experts
+        num_requested = min(num_requested, self.rules.num_experts)
         # A reconnecting peer keeps its experts, because it has their optimizer state. If it still
         # has capacity, it also keeps any adopted experts until `rebalance` unassigns them.
         current = self.membership.state.members[hello.peer].experts
@@ -180,7 +169,7 @@ class ExpertPlacer:
 
     def _held_experts(self, now: float) -> placement.Placement:
         """Returns the experts of the peers that are connected or expected to reconnect soon."""
-        cutoff = now - self.membership.state.manifest.placement.adoption_timeout_s
+        cutoff = now - self.rules.adoption_timeout_s
         experts_by_peer = {record.peer: record.experts for record in self._expected_trainers()}
         for record in self.membership.peers.values():
             # A new peer disconnects after receiving its experts, while it builds its model.

@@ -105,7 +105,7 @@ class Membership:
             is_host = member.peer == self.state.host
             return is_host, not self.state.is_guest(member.peer), member.contributed
 
-        num_recent = max(MAX_ABSENT, self.state.manifest.admission.max_peers + 1)
+        num_recent = max(MAX_ABSENT, self.state.rules.admission.max_peers + 1)
         recent = heapq.nlargest(num_recent, self.state.members.values(), key=recency)
         self.peers = {member.peer: self._get_record(member.peer) for member in recent}
 
@@ -204,7 +204,7 @@ class Membership:
     def on_heartbeat(self, peer: PeerId, heartbeat: Heartbeat) -> None:
         """Records what a peer reports about itself."""
         # These counters are broadcast to all peers, so cap their size at one entry per expert.
-        expert_tokens = heartbeat.counters.expert_tokens[: self.state.manifest.model.num_experts]
+        expert_tokens = heartbeat.counters.expert_tokens[: self.state.rules.experts.num_experts]
         counters = self._on_current_branch(heartbeat.counters)
         before = self.peers[peer]
         after = replace(
@@ -239,7 +239,7 @@ class Membership:
         if not self.has_stream(peer) or self.peers[peer].process != process:
             return
         record = self.peers[peer]
-        lease_s = self.state.manifest.rounds.lease_s
+        lease_s = self.state.rules.timeouts.lease_s
         last_seen_at = min(record.last_seen_at, now - lease_s + timing.RECONNECT_S)
         self._put(
             replace(record, has_stream=False, last_seen_at=last_seen_at), should_announce=False
@@ -247,7 +247,7 @@ class Membership:
 
     def expire(self, now: float) -> None:
         """Marks peers with expired leases as absent, and prunes the oldest absent records."""
-        lease_s = self.state.manifest.rounds.lease_s
+        lease_s = self.state.rules.timeouts.lease_s
         for record in self.present():
             if now - record.last_seen_at >= lease_s:
                 self.mark_absent(record.peer, f"no response for {lease_s:g} s")

@@ -20,6 +20,7 @@ from decentra.ids import PeerId
 from decentra.protocol import log, participation
 from decentra.protocol.bounds import MAX_TIME_S
 from decentra.protocol.coordination.membership import Membership, PeerRecord
+from decentra.protocol.coordination.rounds import Rounds
 from decentra.protocol.messages import ClockView, DataSize, Role
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
@@ -36,11 +37,13 @@ class ProgressTracker:
 
     Attributes:
         membership: The run's peers and their liveness.
+        rounds: Decides which trainers count towards the start.
         num_invited: The number of trainers that a synchronous run's invites admit, if one of them
             is a multi-use invite. Round 1 waits for that many, unless `stop.peers` is set.
     """
 
     membership: Membership
+    rounds: Rounds
     num_invited: int = 0
     _round: int | None = None
     _opened_at: float | None = None  # round start time; None until the first trainer connects
@@ -77,7 +80,7 @@ class ProgressTracker:
         connected for that whole period.
         """
         state = self.state
-        patience_s = state.manifest.stop.patience_s
+        patience_s = state.rules.slices.patience_s
         if patience_s is None:
             return None
         num_eligible = sum(
@@ -127,16 +130,8 @@ class ProgressTracker:
         state = self.state
         if state.may_merge or state.is_stopping:
             return 0
-        num_known = len(self.membership.active_trainers())
-        if state.manifest.is_sync:
-            eligible = participation.eligible(state)
-            accounted = [
-                participant
-                for participant in eligible
-                if participant.data_size or participant.is_excused
-            ]
-            num_known = len(eligible if counts_invitees else accounted)
-        return max(0, (state.manifest.stop.peers or self.num_invited or DEFAULT_PEERS) - num_known)
+        num_needed = state.rules.admission.num_awaited or self.num_invited or DEFAULT_PEERS
+        return max(0, num_needed - self.rounds.count_trainers(counts_invitees=counts_invitees))
 
     def _awaited(self) -> list[log.Participant]:
         return participation.awaited(self.state, self._delivered())

@@ -18,11 +18,12 @@ Known limitations:
 This module performs no I/O.
 """
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log, timing
 from decentra.protocol.coordination.membership import Membership
+from decentra.protocol.coordination.rounds import Rounds
 
 
 @dataclass
@@ -31,19 +32,20 @@ class Recovery:
 
     Attributes:
         membership: The run's peers and their liveness.
+        rounds: Decides which rollbacks the run's mode allows.
+        timeout_s: How long the host waits for lost weights while no bytes arrive.
         lost_since: Maps each fragment that failed to download to the start time of its timeout.
             The start time is advanced as bytes arrive, which extends the timeout.
     """
 
     membership: Membership
+    rounds: Rounds
+    timeout_s: float
     lost_since: dict[FragmentId, float] = field(default_factory=dict)
     _progress_bytes: int = 0
 
     def effective(self, rollback: log.Rollback) -> log.Rollback | None:
-        """Removes unchanged fragments from a rollback. Returns None if it is a no-op or invalid.
-
-        In a synchronous run, a rollback must restore all fragments to the same completed round.
-        """
+        """Returns the entry to write for a rollback, or None if it is a no-op or invalid."""
         state = self.membership.state
         if state.is_over:
             return None
@@ -52,19 +54,10 @@ class Recovery:
             digest = log.combined_digest(dict(rollback.weights))
             is_valid = is_earlier and digest == state.get_round_weights(rollback.round)
             return rollback if is_valid else None
-        changed = []
-        for fragment, weights in rollback.weights:
-            fragment_state = state.fragment_states.get(fragment)
-            if fragment_state is not None and fragment_state.weights != weights:
-                changed.append((fragment, weights))
-        if not changed and rollback.lr_factor in (None, state.lr_factor):
+        has_new_weights = bool(state.changed_weights(rollback.weights))
+        if not has_new_weights and rollback.lr_factor in (None, state.lr_factor):
             return None
-        if not state.manifest.is_sync:
-            return replace(rollback, weights=tuple(changed))
-        number = state.find_round(dict(rollback.weights))
-        if number is None:
-            return None
-        return replace(rollback, round=number, restored_round=number, keeps_progress=False)
+        return self.rounds.fit_rollback(rollback)
 
     def due_rollback(self, now: float) -> log.Rollback | None:
         """Returns a rollback of the fragments whose downloads have timed out, or None."""
@@ -85,7 +78,7 @@ class Recovery:
 
         fallbacks = {}
         for fragment, lost_at in self.lost_since.items():
-            if held_weights[fragment] and now >= lost_at + state.manifest.rounds.rollback_timeout_s:
+            if held_weights[fragment] and now >= lost_at + self.timeout_s:
                 fallbacks[fragment] = held_weights[fragment]
                 self.lost_since[fragment] = now  # give the host time to apply the rollback
         return self._roll_back_to(fallbacks)

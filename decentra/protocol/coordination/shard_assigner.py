@@ -25,8 +25,7 @@ This module performs no I/O.
 
 from dataclasses import dataclass, field, replace
 
-from decentra.config import DatasetSpec
-from decentra.config.dataset import FIRST_GUEST_SHARD
+from decentra.config.dataset import FIRST_GUEST_SHARD, DatasetSpec
 from decentra.ids import PeerId
 from decentra.protocol import log, timing
 from decentra.protocol.coordination.membership import Membership
@@ -193,7 +192,7 @@ class ShardAssigner:
         return selected[:num_shards]
 
     def _is_abandoned(self, shard: DealtShard, now: float) -> bool:
-        manifest = self.state.manifest
+        rules = self.state.rules
         table = self.state.shards
         reader = self._readers.get(shard.reader)
         if reader is not None and self._is_present(shard.reader):
@@ -203,23 +202,23 @@ class ShardAssigner:
         num_unfinished = sum(
             each.is_for_guests == is_for_guests for each in table.unfinished.values()
         )
-        if num_unfinished >= 2 * SHARDS_PER_READER * manifest.admission.max_peers:
+        if num_unfinished >= 2 * SHARDS_PER_READER * rules.admission.max_peers:
             return True
         if reader is None:  # the reader may have continued while the service was down
-            return now >= self.started_at + manifest.placement.adoption_timeout_s
+            return now >= self.started_at + rules.experts.adoption_timeout_s
         numbers = (shard.number, table.next_number(is_guest=is_for_guests) + 1)
         own_pass, next_pass = (
             each % FIRST_GUEST_SHARD // self._dataset.num_shards for each in numbers
         )
         is_pass_assigned = own_pass < next_pass
-        return is_pass_assigned or now >= reader.reported_at + manifest.placement.adoption_timeout_s
+        return is_pass_assigned or now >= reader.reported_at + rules.experts.adoption_timeout_s
 
     def _is_present(self, peer: PeerId) -> bool:
         record = self.membership.peers.get(peer)
         return record is not None and record.is_live
 
     def _forget_readers(self, now: float) -> None:
-        timeout_s = self.state.manifest.placement.adoption_timeout_s
+        timeout_s = self.state.rules.experts.adoption_timeout_s
         for peer, reader in list(self._readers.items()):
             if not self._is_present(peer) and now >= reader.reported_at + timeout_s:
                 del self._readers[peer]

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.coordination.membership import Membership
-from decentra.protocol.messages import ClockView, Diagnostics, PeerView, SwarmView
+from decentra.protocol.messages import ClockView, PeerView, SwarmView
 from decentra.protocol.run_state import RunState
 
 PEERS_PER_MESSAGE = 128
@@ -57,26 +57,6 @@ class ViewFeed:
             gone=tuple(peer for peer in changed if peer not in records),
             clock=self.clock,
         )
-
-
-@dataclass(frozen=True)
-class RunStatus:
-    """The status of a run, as obtained by a client such as `decentra status`.
-
-    Attributes:
-        state: The state derived from the verified run log.
-        swarm: The run's peers, as last known to the queried host or peer.
-        diagnostics: Additional status information, which only a running host provides.
-        view_of: If the host is unreachable, the name of the peer that was queried instead.
-        entries: The signed entries that `state` results from, starting with a snapshot. Empty if
-            the state is not from a host or a peer that is online.
-    """
-
-    state: RunState
-    swarm: SwarmView
-    diagnostics: Diagnostics = field(default_factory=Diagnostics)
-    view_of: str | None = None
-    entries: Sequence[bytes] = ()
 
 
 def make_view(state: RunState) -> SwarmView:

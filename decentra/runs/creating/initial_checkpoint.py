@@ -28,11 +28,11 @@ from decentra.config import (
     merge_settings,
     parse_config,
 )
+from decentra.config.resolve import resolve
 from decentra.deltas.fragments.flatten import get_slot_rows, slot_views
 from decentra.deltas.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
 from decentra.deltas.fragments.unshared import UnsharedTensors
 from decentra.deltas.fragments.vectors import as_bytes
-from decentra.deltas.outer.optimizers import make_outer_optimizer
 from decentra.devices.feasibility import find_problems
 from decentra.devices.forecast import initial_download_bytes, with_log_sizes
 from decentra.devices.round_defaults import with_round_defaults
@@ -46,6 +46,7 @@ from decentra.protocol.messages import NO_DIGEST
 from decentra.runs.coverage import with_folder
 from decentra.runs.creating import defaults
 from decentra.runs.creating.run_toml import to_toml
+from decentra.runs.outer_optimizer import load_outer_optimizer
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.runtime import activity
 from decentra.runtime.libraries import installed_versions
@@ -145,7 +146,7 @@ def add_layout(
     # Count all parameters as dense here. `with_log_sizes` separates out the expert parameters.
     raw["model"]["size"] = size.model_dump() | {"trainable_dense": weights.num_parameters}
     manifest = parse_config(Manifest, raw, "init")
-    layout = unpack_layout(layout_file, manifest)
+    layout = unpack_layout(layout_file, resolve(manifest))
     return with_log_sizes(manifest, layout), layout, layout_file
 
 
@@ -319,7 +320,7 @@ def _complete_outer(draft: Manifest, *, is_dense_adapter: bool) -> Manifest:
     if outer.get("optimizer") in (None, default_settings["optimizer"]):
         outer = {**default_settings, **outer}
     draft = draft.model_copy(update={"outer": parse_config(OuterSpec, outer, "init")})
-    options = make_outer_optimizer(draft).model_dump()
+    options = load_outer_optimizer(draft).model_dump()
     outer["lr"] = options.pop("lr")
     outer["options"] = options
     return draft.model_copy(update={"outer": parse_config(OuterSpec, outer, "init")})

@@ -12,7 +12,7 @@ The inputs come from the manifest. This module performs no I/O.
 from typing import Final
 
 from decentra.config import CodecName, CodecSpec, Manifest
-from decentra.config.manifest import MOMENTUM_OPTIMIZERS
+from decentra.config.resolve import MOMENTUM_OPTIMIZERS
 from decentra.deltas.compression.codec import SPARSE_CODECS
 from decentra.deltas.outer.encoding import DENSEST_SPARSE_CODEC
 from decentra.devices import forecast, round_defaults

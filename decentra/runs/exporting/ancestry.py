@@ -22,6 +22,7 @@ from decentra.runs.exporting.training_record import public_names
 
 
 def make_run_version(
+    manifest: Manifest,
     state: RunState,
     num_rounds: int,
     weights: dict[FragmentId, Digest],
@@ -31,14 +32,14 @@ def make_run_version(
     """Describes the weights of a round, with the peers under the names that the model card uses.
 
     Args:
+        manifest: The run's configuration.
         state: The run's state, at that round or later.
         num_rounds: The round.
         weights: The digests of the round's fragments.
         reset_experts: The experts that `pull --without` has reset.
         credit: The result of `read_credit` for these weights.
     """
-    manifest = state.manifest
-    renamed = public_names(state)
+    renamed = public_names(manifest, state)
 
     def public(name: str) -> str:
         return names.clean(renamed.get(name, name))

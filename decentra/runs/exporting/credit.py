@@ -8,13 +8,12 @@ leaderboard of the run's web page both show this credit.
 from collections import Counter
 from dataclasses import dataclass
 
-from decentra.config import Manifest
+from decentra.config.rules import Rules
 from decentra.protocol import lineage, log
 from decentra.protocol.fragment_progress import has_dense_module
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.run_state import RunState
 lazy from decentra.runs.reading.reader import RunReader
-
-FIRST_FORMAT_WITH_CREDIT = 13  # An earlier log has no counts from before its host was upgraded.
 
 Credit = dict[str, int]  # the merged tokens of each contributor, by name
 
@@ -26,7 +25,7 @@ async def read_credit(reader: RunReader, state: RunState, num_rounds: int) -> Cr
     entries = await reader.retry(reader.all_entries)
     if entries is None:
         return None
-    history = CreditHistory(state.manifest)
+    history = CreditHistory(state.rules)
     for logged in entries:
         history.add(logged.number, logged.entry)
     return history.get_credit(num_rounds)
@@ -66,8 +65,8 @@ class CreditHistory:
         state: The run's state after the entries so far.
     """
 
-    def __init__(self, manifest: Manifest) -> None:
-        self.state = RunState(manifest)
+    def __init__(self, rules: Rules) -> None:
+        self.state = new_run_state(rules)
         self._last: _Round | None = None  # None while the credit is unknown
         self._added: Counter[str] = Counter()  # since `_last`
         self._by_round: dict[int, _Round | None] = {0: _Round(None, {})}

@@ -54,11 +54,11 @@ from decentra.runs.exporting.training_record import (
     with_public_names,
 )
 from decentra.runs.exporting.weight_average import is_averaged, to_state_dict
-from decentra.runs.losses import model_warning
 from decentra.runs.reading.fetch import cache_model
 from decentra.runs.reading.reader import HostReader, RunReader
 from decentra.runs.reading.sources import open_source
 from decentra.runs.result import report_result
+from decentra.runs.run_losses import read_losses
 from decentra.runs.size_check import check_size
 from decentra.runtime import activity
 from decentra.storage.output_folder import OutputFolder
@@ -179,12 +179,13 @@ async def _export(
     trained = await _fetch_auxiliary_files(reader, weights, folder)
     status = await reader.retry(reader.status)
     evaluations = await reader.evaluations()
-    loss_warning = model_warning(evaluations, status.state, details["num_rounds"])
+    manifest, state = reader.manifest, status.state
+    loss_warning = read_losses(manifest, state).model_warning(evaluations, details["num_rounds"])
     result = None
-    if reader.manifest.is_sync:
+    if manifest.is_sync:
         changed = coverage if options.without else None
-        result = report_result(status.state, details["num_rounds"], changed)
-        result = with_previous_losses(result, status.state, evaluations or ())
+        result = report_result(manifest, state, details["num_rounds"], changed)
+        result = with_previous_losses(result, manifest, state, evaluations or ())
         if num_averaged > 1:
             result["choice"] += " The weights are averaged up to that round, and not evaluated."
         if result["is_result"] and result["round"] < result["last_round"]:
@@ -193,12 +194,12 @@ async def _export(
     else:
         is_modified = num_averaged > 1 or bool(reset)
         digest = NO_DIGEST if is_modified else combined_digest(details["weights"])
-        training = async_record(status.state, evaluations or (), details["num_rounds"], digest)
+        training = async_record(manifest, state, evaluations or (), details["num_rounds"], digest)
     credit = await read_credit(reader, before.state, details["num_rounds"])
-    training = with_credit(training, status.state, credit)
+    training = with_credit(training, manifest, state, credit)
     training = replace(training, warning=f"{training.warning} {loss_warning}".strip())
-    training = replace(training, stages=stages_until(status.state, details["num_rounds"]))
-    training = with_public_names(training, status.state)
+    training = replace(training, stages=stages_until(state, details["num_rounds"]))
+    training = with_public_names(training, manifest, state)
     trained = replace(trained, training=training, dtype=options.dtype or trained.dtype)
     # The folder is written in the main thread, so that Ctrl-C can interrupt it.
     if options.is_merged:
@@ -209,10 +210,10 @@ async def _export(
         details["base"] = write_result(folder, trained, base)
         if (folder / BASE_CONFIG).is_file():
             details["base"] = str(options.target.absolute() / BASE_FOLDER)
-    write_prompt_format(folder, _trained_format(status.state))
+    write_prompt_format(folder, _trained_format(state))
     write_row_arguments(folder, reader.manifest.sft or {})
     version = make_run_version(
-        status.state, details["num_rounds"], details["weights"], reset, credit
+        manifest, state, details["num_rounds"], details["weights"], reset, credit
     )
     write_run_ancestry(folder, reader.manifest, trained.files, version)
 

@@ -14,13 +14,13 @@ from functools import partial
 
 from torch import Tensor
 
+from decentra.averaging.client import RunStatus
 from decentra.deltas.compression.packet import decode_packet, max_packet_bytes
 from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.devices.footprint import FLOAT_BYTES
 from decentra.errors import ConfigError, IntegrityError, Refused, Unreachable
 from decentra.ids import Digest, FragmentId, get_experts
 from decentra.protocol import lineage, log
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log import FragmentState
 from decentra.protocol.log_encoding import parse_entry, without_signature
 from decentra.protocol.messages import RestorePoint, RoundCheckpoint

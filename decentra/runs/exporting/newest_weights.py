@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
+from decentra.averaging.client import RunStatus
 from decentra.deltas.compression.packet import decode_packet, max_packet_bytes
 from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.errors import Refused, Unreachable
 from decentra.ids import DENSE, Digest, FragmentId, get_fragment_module
 from decentra.protocol import fragment_progress, lineage, log
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log_encoding import parse_entry, without_signature
 from decentra.protocol.messages import Role
 from decentra.protocol.requests import GetBlob

@@ -10,12 +10,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-from decentra.config import RunKind
+from decentra.config import Manifest, RunKind
+from decentra.config.formats import Feature
 from decentra.ids import Digest
 from decentra.models.hf.card import TrainingRecord
 from decentra.protocol.evaluation import (
-    FIRST_FORMAT_WITH_EARLIER_SETS,
-    FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES,
     NO_WEIGHTS,
     PeerEvaluation,
 )
@@ -26,7 +25,6 @@ from decentra.protocol.run_state import RunState
 from decentra.protocol.stages import compute_usage
 from decentra.runs.coverage import MIN_COVERAGE
 from decentra.runs.exporting.credit import (
-    FIRST_FORMAT_WITH_CREDIT,
     Credit,
     rank_contributors,
     total_credit,
@@ -43,7 +41,6 @@ from decentra.runs.result import (
 from decentra.runtime.units import format_number
 
 ASYNC_TITLES = ("peer", "held-out loss before", "after", "measured at round")
-FIRST_FORMAT_WITH_PSEUDONYMS = 14
 LOSSES = "Each peer measured the losses on its own held-out data."
 SHARED_ROWS = "Peers with the same held-out rows show the same losses."
 SOME_EARLIER_WEIGHTS = "Some losses are those of earlier weights, as their round shows."
@@ -72,7 +69,11 @@ def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
 
 
 def async_record(
-    state: RunState, evaluations: Sequence[PeerEvaluation], num_rounds: int, weights: Digest
+    manifest: Manifest,
+    state: RunState,
+    evaluations: Sequence[PeerEvaluation],
+    num_rounds: int,
+    weights: Digest,
 ) -> TrainingRecord:
     """Returns the training record of an asynchronous run.
 
@@ -81,6 +82,7 @@ def async_record(
     with the same held-out rows show the same losses.
 
     Args:
+        manifest: The run's configuration.
         state: The run's state.
         evaluations: The recorded losses, oldest first for each peer.
         num_rounds: The round of the exported weights.
@@ -88,7 +90,7 @@ def async_record(
     """
     rows: list[tuple[str, ...]] = []
     legends = {LOSSES: None}
-    last_records = list(_last_records(state, evaluations, num_rounds, weights))
+    last_records = list(_last_records(manifest, state, evaluations, num_rounds, weights))
     newest_records = [records[-1] for records in last_records]
     merged = {
         item.peer: merge_group(group) for group in group_by_rows(newest_records) for item in group
@@ -106,12 +108,12 @@ def async_record(
         for record in previous:
             rows += _loss_rows(record, f" (round {record.round})")
             legends[PREVIOUS_LEGEND] = None
-    warning = _describe_own_data(state, evaluations, num_rounds)
+    warning = _describe_own_data(manifest, state, evaluations, num_rounds)
     return TrainingRecord(num_rounds, [ASYNC_TITLES, *rows], " ".join(legends), warning)
 
 
 def _describe_own_data(
-    state: RunState, evaluations: Sequence[PeerEvaluation], num_rounds: int
+    manifest: Manifest, state: RunState, evaluations: Sequence[PeerEvaluation], num_rounds: int
 ) -> str:
     """Returns a notice if peers may have trained on their own data instead of the dataset."""
     if state.dataset is None:
@@ -123,7 +125,7 @@ def _describe_own_data(
         and state.is_ancestor(record.branch, record.round, at_round=num_rounds)
     }
     sentences = []
-    if state.manifest.allow_own_data:  # the reports of guests and revoked peers are not recorded
+    if manifest.allow_own_data:  # the reports of guests and revoked peers are not recorded
         sentences.append("Peers were allowed to train on their own data instead of the dataset.")
     if names:
         sentences.append(f"These peers trained on their own data: {', '.join(sorted(names))}.")
@@ -131,10 +133,10 @@ def _describe_own_data(
 
 
 def with_previous_losses(
-    result: ResultReport, state: RunState, evaluations: Sequence[PeerEvaluation]
+    result: ResultReport, manifest: Manifest, state: RunState, evaluations: Sequence[PeerEvaluation]
 ) -> ResultReport:
     """Adds the losses from before a peer changed its data, if the run's log cannot keep them."""
-    if state.manifest.format >= FIRST_FORMAT_WITH_EARLIER_SETS:
+    if manifest.has(Feature.EARLIER_SETS):
         return result
     previous = {
         newest.name: [
@@ -146,7 +148,7 @@ def with_previous_losses(
             )
             for record in records
         ]
-        for *records, newest in _last_records(state, evaluations, result["round"])
+        for *records, newest in _last_records(manifest, state, evaluations, result["round"])
     }
     peers = [peer.copy() for peer in result["peers"]]
     for peer in peers:
@@ -155,6 +157,7 @@ def with_previous_losses(
 
 
 def _last_records(
+    manifest: Manifest,
     state: RunState,
     evaluations: Sequence[PeerEvaluation],
     num_rounds: int,
@@ -173,7 +176,7 @@ def _last_records(
         previous = {
             record.round: record
             for record, next_record in pairwise(records)
-            if record.round and _has_changed_data(state, record, next_record)
+            if record.round and _has_changed_data(manifest, state, record, next_record)
         }
         yield [*previous.values(), records[-1]]
 
@@ -192,13 +195,15 @@ def _loss_rows(
             yield label + suffix, *values, str(number)
 
 
-def _has_changed_data(state: RunState, first: PeerEvaluation, second: PeerEvaluation) -> bool:
+def _has_changed_data(
+    manifest: Manifest, state: RunState, first: PeerEvaluation, second: PeerEvaluation
+) -> bool:
     """Returns whether a peer's consecutive records are from different data."""
     sizes = {(record.stats.num_rows, record.stats.num_held_out_rows) for record in (first, second)}
     # In earlier releases, a restart changed the initial loss unless the run had a new adapter.
     is_comparable = (
-        state.manifest.format >= FIRST_FORMAT_WITH_TRUE_INITIAL_LOSSES
-        or state.manifest.model.has_new_adapter
+        manifest.has(Feature.TRUE_INITIAL_LOSSES)
+        or manifest.model.has_new_adapter
         or any(first.round <= end <= second.round for end in state.milestones)
     )
     initial_losses = (first.initial_held_out_loss, second.initial_held_out_loss)
@@ -206,19 +211,22 @@ def _has_changed_data(state: RunState, first: PeerEvaluation, second: PeerEvalua
     return len(sizes) > 1 or (is_comparable and has_other_loss)
 
 
-def with_credit(record: TrainingRecord, state: RunState, credit: Credit | None) -> TrainingRecord:
+def with_credit(
+    record: TrainingRecord, manifest: Manifest, state: RunState, credit: Credit | None
+) -> TrainingRecord:
     """Adds a column with each peer's tokens in the exported weights, and marks revoked peers.
 
     If all peers read a public dataset, the record gets the run's leaderboard instead.
 
     Args:
         record: The record without credit.
+        manifest: The run's configuration.
         state: The run's state.
         credit: The result of `read_credit`. If it is None, the column is left out.
     """
-    if not state.manifest.accepts_own_data:
+    if not manifest.accepts_own_data:
         return _with_leaderboard(record, state, credit)
-    unit = "inputs" if state.manifest.kind is RunKind.CUSTOM else "tokens"
+    unit = "inputs" if manifest.kind is RunKind.CUSTOM else "tokens"
     members = state.members.values()
     contributors = {each.name for each in members if each.contributed} if credit is None else credit
     titles, *rows = record.table
@@ -227,7 +235,7 @@ def with_credit(record: TrainingRecord, state: RunState, credit: Credit | None) 
     notes = [record.note.rstrip()]
     if revoked := sorted(state.revoked_names().intersection(contributors)):
         notes.append(f"The organiser has revoked {', '.join(revoked)}.")
-    if credit is None or state.manifest.format < FIRST_FORMAT_WITH_CREDIT:
+    if credit is None or not manifest.has(Feature.CREDIT):
         return replace(record, table=[titles, *rows], note=" ".join(notes))
     table = [(*titles, f"contributed {unit}")]
     peers = {*state.participants, *(member.name for member in members)}
@@ -254,7 +262,7 @@ def _with_leaderboard(
     return replace(record, contributors=ranked, contributors_note=note)
 
 
-def public_names(state: RunState) -> dict[str, str]:
+def public_names(manifest: Manifest, state: RunState) -> dict[str, str]:
     """Returns a pseudonym for each name that a model's folder must not publish.
 
     If all peers read a public dataset, these are the revoked peers. They have no data in the model,
@@ -263,10 +271,10 @@ def public_names(state: RunState) -> dict[str, str]:
     In runs of earlier formats, a peer without a name used its login or host name. The log does not
     say which peers did, so only names that the organiser invited as participants are kept.
     """
-    if not state.manifest.accepts_own_data:
+    if not manifest.accepts_own_data:
         revoked = [member for member in state.members.values() if member.peer in state.revoked]
         return {member.name: pseudonym(member.peer) for member in revoked}
-    if state.manifest.format >= FIRST_FORMAT_WITH_PSEUDONYMS:
+    if manifest.has(Feature.PSEUDONYMS):
         return {}
     invited = {
         participant.name for participant in state.participants.values() if participant.invite
@@ -277,10 +285,12 @@ def public_names(state: RunState) -> dict[str, str]:
     }
 
 
-def with_public_names(record: TrainingRecord, state: RunState) -> TrainingRecord:
+def with_public_names(
+    record: TrainingRecord, manifest: Manifest, state: RunState
+) -> TrainingRecord:
     """Replaces the names that may be login or host names with pseudonyms."""
-    public = public_names(state)
-    if not public or state.manifest.format >= FIRST_FORMAT_WITH_PSEUDONYMS:
+    public = public_names(manifest, state)
+    if not public or manifest.has(Feature.PSEUDONYMS):
         return record
     name_pattern = "|".join(map(re.escape, sorted(public, key=len, reverse=True)))
 
@@ -294,7 +304,7 @@ def with_public_names(record: TrainingRecord, state: RunState) -> TrainingRecord
 
 def stages_until(state: RunState, num_rounds: int) -> list[str]:
     """Returns a one-sentence summary of each stage up to round `num_rounds`."""
-    if not state.manifest.has_stages:
+    if not state.rules.stages.can_change:
         return []
     sentences = []
     for stage, used in zip(state.stages, compute_usage(state.stages, state.counts), strict=True):

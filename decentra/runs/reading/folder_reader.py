@@ -13,6 +13,8 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from decentra.averaging.client import RunStatus
+from decentra.config.resolve import resolve
 from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.deltas.fragments.vectors import as_bytes
 from decentra.errors import ConfigError, IntegrityError, Unreachable
@@ -20,7 +22,6 @@ from decentra.hub import sanitiser
 from decentra.ids import Digest, FragmentId
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import SignedLog
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log_encoding import (
     NumberedEntry,
@@ -37,6 +38,7 @@ from decentra.protocol.messages import (
     Share,
     SwarmView,
 )
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.requests import GetBlob
 from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
@@ -102,7 +104,7 @@ class FolderReader(RunReader):
             if member.contributed
         ]
         diagnostics = Diagnostics(checkpoints=self.stored.checkpoints)
-        return RunStatus(state, SwarmView(peers=tuple(trainers)), diagnostics)
+        return RunStatus(self.manifest, state, SwarmView(peers=tuple(trainers)), diagnostics)
 
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
         return signed_after(self.stored.signed_log.entries_after(None), after)[:limit]
@@ -196,7 +198,7 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
     events.emit("reading-folder", reason=f"the host is offline; reading weights from {run.root}")
     replica = _replica_state(folder, "Start 'decentra host' once, to fetch the weights")
 
-    signed_log = SignedLog(manifest, trust)
+    signed_log = SignedLog(resolve(manifest), trust)
     with _scratch_folder() as scratch:
         history = _read_host_log(run.host / LOG_FILE, scratch, signed_log)
         blob_folders = (run.host / peer_state.BLOBS_DIR, run.initial_checkpoint)
@@ -217,9 +219,10 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
 
 def read_run_state(run: RunDir) -> RunState:
     """Returns the state at the end of the log in the organiser's run directory, if it has a log."""
+    rules = resolve(run.manifest())
     if not (run.host / LOG_FILE).is_file():
-        return RunState(run.manifest())
-    signed_log = SignedLog(run.manifest(), _load_trust(run))
+        return new_run_state(rules)
+    signed_log = SignedLog(rules, _load_trust(run))
     with _scratch_folder() as scratch:
         _read_host_log(run.host / LOG_FILE, scratch, signed_log)
     return signed_log.state
@@ -238,9 +241,9 @@ def open_peer_folder(root: Path) -> Iterator[PeerFolderReader]:
     trust = TrustChain(manifest.run_id(), folder.read(peer_state.RUN_KEY_FILE) or b"")
     events = LogEvents(run=trust.run_id[:8])
     layout_file = folder.read(peer_state.LAYOUT_FILE) or b""
-    layout = unpack_layout(layout_file, manifest)
-
-    signed_log = SignedLog(manifest, trust)
+    rules = resolve(manifest)
+    layout = unpack_layout(layout_file, rules)
+    signed_log = SignedLog(rules, trust)
     signed_log.load(replica.entries, str(root / STATE_FILE))
     with _scratch_folder() as scratch:
         blob_folders = (root / peer_state.BLOBS_DIR, root / peer_state.FILES_DIR)
@@ -274,7 +277,7 @@ def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> RoundHis
             shutil.copyfile(file, scratch / file.name)
     try:
         with closing(LogStore(scratch / path.name)) as store:
-            history = read_history(signed_log.state.manifest, store)
+            history = read_history(signed_log.state.rules.weights, store)
             first, tail = store.newest()
             if signed_log.load(tail, str(path)).entries:
                 signed_log.load_earlier(entries_before(store, first))
@@ -306,7 +309,7 @@ def _weights_on_disk(
         for fragment_files in replica.files
         if fragment_files.checkpoints
     }
-    for fragment in state.manifest.initial_checkpoint:
+    for fragment in state.rules.weights.initial:
         if fragment not in files or fragment not in newest:
             raise IntegrityError(f"{blob_folders[0].parent} contains no weights for {fragment}")
         files[fragment], disk_state = newest_on_disk(

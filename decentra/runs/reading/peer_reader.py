@@ -11,12 +11,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from decentra.averaging.client import RunStatus
 from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.gossip.download import Downloader
 from decentra.protocol import timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.invite import Invite
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log_encoding import signed_after
 from decentra.protocol.messages import Share

@@ -16,7 +16,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from decentra.config import PeerConfig
+from decentra.averaging.client import RunStatus
+from decentra.config import Manifest, PeerConfig
+from decentra.config.resolve import resolve
 from decentra.errors import DecentraError, Unreachable
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.network import GossipNetwork
@@ -26,7 +28,6 @@ from decentra.protocol import names, serialization, timing
 from decentra.protocol.auth.credentials import TrustChain, delegate_credentials
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.signed_log import SignedLog
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import Diagnostics, SwarmView
 from decentra.protocol.requests import GetLog, GetSwarm, SwarmReport
 from decentra.runs.access import gossip_network
@@ -96,7 +97,7 @@ class PeerSurvey:
             self.admission = admission
             answers = await self._collect_answers(reasons)
             if answers:
-                return _combine(answers)
+                return _combine(admission.manifest, answers)
         refusals = [reason for reason in reasons if "revoked" in reason]
         detail = (refusals or reasons or ["no peer address is known"])[0]
         raise Unreachable(f"no peer is reachable either ({detail})")
@@ -143,7 +144,7 @@ class PeerSurvey:
 
     async def _ask_peer(self, peer: PeerId) -> _Answer:
         trust = TrustChain(self._invite.run_id, self._invite.run_public)
-        signed_log = SignedLog(self.admission.manifest, trust)
+        signed_log = SignedLog(resolve(self.admission.manifest), trust)
         signed_log.extend(await self.exchange.ask(peer, GetLog(signed_log.position)))
         if not signed_log.tail:
             raise Unreachable("the peer has no log yet")
@@ -152,7 +153,7 @@ class PeerSurvey:
         return _Answer(signed_log, report)
 
 
-def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
+def _combine(manifest: Manifest, answers: dict[PeerId, _Answer]) -> SurveyResult:
     logs = [answer.signed_log for answer in answers.values()]
     newest = max(logs, key=lambda signed_log: signed_log.position)
     # The host signs the log, so even a revoked peer's copy is valid. Its other reports are ignored.
@@ -176,7 +177,12 @@ def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
     swarm = SwarmView(peers=tuple(peers.values()), host=newest.state.host)
     diagnostics = Diagnostics("rounds are paused while the host is offline")
     status = RunStatus(
-        newest.state, swarm, diagnostics, view_of=peers[sources[0]].name, entries=tuple(newest.tail)
+        manifest,
+        newest.state,
+        swarm,
+        diagnostics,
+        view_of=peers[sources[0]].name,
+        entries=tuple(newest.tail),
     )
     return SurveyResult(status, newest.tail, sources)
 

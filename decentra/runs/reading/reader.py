@@ -14,8 +14,9 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from decentra.averaging.client import AveragingClient
+from decentra.averaging.client import AveragingClient, RunStatus
 from decentra.config import Manifest
+from decentra.config.resolve import resolve
 from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.errors import DecentraError, IntegrityError, Refused
 from decentra.gossip.download import Downloader
@@ -33,7 +34,6 @@ from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.auth.signed_log import SignedLog
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log_encoding import NumberedEntry
 from decentra.protocol.messages import PeerView, Role, Share
@@ -55,19 +55,16 @@ class History:
     """The recorded history of a run.
 
     Attributes:
+        manifest: The run's configuration.
         state: The run's state after the last log entry.
         entries: The verified log entries.
         evaluations: The losses reported by the peers.
     """
 
+    manifest: Manifest
     state: RunState
     entries: list[NumberedEntry]
     evaluations: list[PeerEvaluation]
-
-    @property
-    def manifest(self) -> Manifest:
-        """The run's manifest."""
-        return self.state.manifest
 
 
 @dataclass(frozen=True)
@@ -133,7 +130,7 @@ class RunReader(ABC):
 
     async def layout(self) -> Layout:
         """Returns the verified layout, which maps tensors to fragments."""
-        return unpack_layout(await self.blob(self.manifest.layout_digest), self.manifest)
+        return unpack_layout(await self.blob(self.manifest.layout_digest), resolve(self.manifest))
 
     async def old_update(self, digest: Digest, max_bytes: int) -> bytes:
         """Like `blob`, but raises immediately if the source has deleted the update."""
@@ -209,7 +206,7 @@ class HostReader(RunReader):
         After failover to a new host, the log starts at a snapshot of the run's state.
         """
         entries = []
-        signed_log = SignedLog(self.manifest, self.trust)
+        signed_log = SignedLog(resolve(self.manifest), self.trust)
         number = 0
         while batch := await self.signed_entries(number, ENTRIES_PER_REQUEST):
             for signed in batch:
@@ -220,14 +217,15 @@ class HostReader(RunReader):
             if signed_log.position.number <= number:
                 raise IntegrityError(f"the host returned no log entries after entry {number}")
             number = signed_log.position.number
-        return History(signed_log.state, entries, await self.client.evaluations())
+        return History(self.manifest, signed_log.state, entries, await self.client.evaluations())
 
     async def all_entries(self) -> Sequence[NumberedEntry]:
         return (await self.history()).entries
 
     async def round_history(self) -> RoundHistory:
-        rounds = RoundHistory(self.manifest)
-        for logged in (await self.history()).entries if self.manifest.is_sync else ():
+        rules = resolve(self.manifest).weights
+        rounds = RoundHistory(rules)
+        for logged in (await self.history()).entries if rules.history_bytes else ():
             rounds.on_entry(logged.number, logged.entry)
         return rounds
 

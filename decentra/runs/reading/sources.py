@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
+from decentra.averaging.client import RunStatus
 from decentra.errors import DecentraError, Refused, Unreachable
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.bounds import MAX_COUNT
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
 from decentra.runs.reading.admissions import LocalAdmission, find_admissions

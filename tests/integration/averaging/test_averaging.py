@@ -14,6 +14,7 @@ from decentra.averaging.frames import pack_frames
 from decentra.averaging.rollbacks import RollbackCommand
 from decentra.averaging.server import MAX_MALFORMED_FRAMES, AveragingServer
 from decentra.averaging.tls import create_tls
+from decentra.config.resolve import resolve
 from decentra.errors import (
     ConfigError,
     DecentraError,
@@ -88,7 +89,7 @@ NEW_WEIGHTS = Digest("c" * 64)
 
 
 def log_of(host: LocalService, entries: Sequence[bytes]) -> SignedLog:
-    signed_log = SignedLog(host.manifest, host.trust)
+    signed_log = SignedLog(resolve(host.manifest), host.trust)
     signed_log.extend(entries)
     return signed_log
 

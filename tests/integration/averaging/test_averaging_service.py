@@ -13,6 +13,7 @@ from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.rollbacks import RollbackCommand
 from decentra.averaging.service import Service
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
+from decentra.config.resolve import resolve
 from decentra.errors import (
     IntegrityError,
     LogBehind,
@@ -75,7 +76,7 @@ async def serving(
     loop = asyncio.get_running_loop()
     certificate = Certificate(SERVICE_KEY.public, bytes(32), generation)
     service = Service(
-        manifest=MANIFEST,
+        rules=resolve(MANIFEST),
         trust=new_trust(),
         certificate=sign_statement(RUN_KEY, MANIFEST.run_id(), certificate),
         key=SERVICE_KEY,
@@ -114,7 +115,7 @@ def stored_entries(service: Service, after: int = 0) -> list[bytes]:
 
 
 def position_after(entries: Sequence[bytes]) -> LogPosition:
-    signed_log = SignedLog(MANIFEST, new_trust())
+    signed_log = SignedLog(resolve(MANIFEST), new_trust())
     signed_log.extend(entries)
     return signed_log.position
 

@@ -64,7 +64,9 @@ def town(num_past_guests: int = 30) -> GuestRun:
         if run.state.num_rounds == 50:
             run.roll_back(40)
         if run.state.num_rounds == 65:
-            stage = plan_stage(run.state, StageRequest(learning_rate=5e-4), 1e-3)
+            stage = plan_stage(
+                run.coordinator.manifest.inner, run.state, StageRequest(learning_rate=5e-4), 1e-3
+            )
             run.command(log.Staged(stage.encode(), b"signature"))
     run.report("anna", loss=1.913, stats=TrainingStats(logged=(("reward", 0.125),)))
     return run

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from decentra.averaging.client import AveragingClient
+from decentra.config.resolve import resolve
 from decentra.errors import ConfigError, IntegrityError, Refused, Superseded
 from decentra.host.app import make_invites
 from decentra.host.invites import Invitees
@@ -22,7 +23,7 @@ from decentra.protocol.auth.credentials import Token, TrustChain, get_token
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import SIGNATURE_BYTES, Keypair
 from decentra.protocol.messages import Hello, Role
-from decentra.protocol.run_state import RunState
+from decentra.protocol.modes import new_run_state
 from decentra.runs import peer_state
 from decentra.runs.run_dir import RunDir, expiry_after
 from decentra.runtime.units import DAY_S
@@ -176,7 +177,7 @@ def test_a_host_needs_the_run_key_only_to_sign_a_new_certificate(
 
 
 def test_a_restarted_host_prints_the_same_invites_while_they_work(run: RunDir) -> None:
-    state = RunState(run.manifest())
+    state = new_run_state(resolve(run.manifest()))
 
     def printed(guests: Invitees) -> dict[str, Invite]:
         return make_invites(run, guests, state, ("/ip4/127.0.0.1/tcp/1",), ("127.0.0.1:2",))

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from decentra.config import Manifest, parse_config
+from decentra.config.resolve import resolve
 from decentra.config.sft import MIN_ADAM_EPSILON, check_shared_arguments
 from decentra.deltas.compression.codec import CODECS
 from decentra.deltas.compression.packet import decode_packet, encode_packet
@@ -65,7 +66,14 @@ def assert_rounds_are_bounded(
     slices = SliceRound(dict.fromkeys(deltas, 5), progress=1.0, is_last=False)
     bounds = slices if rule == "slices" else Clipper(FRAGMENT)
     manifest = parse_config(Manifest, rules, "test")
-    current = Round(manifest, FRAGMENT, BUILT_IN[optimizer](), bounds, limit)
+    current = Round(
+        resolve(manifest).aggregation,
+        resolve(manifest).codecs,
+        FRAGMENT,
+        BUILT_IN[optimizer](),
+        bounds,
+        limit,
+    )
 
     largest = max(float(values_N.abs().max()) for values_N in vectors)
     for _ in range(2):

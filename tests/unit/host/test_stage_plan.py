@@ -9,11 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.config import DatasetSpec, Manifest, StopSpec
-from decentra.config.stages import WARMUP_GROWTH, StageSpec, decode_stage
+from decentra.config.resolve import resolve
+from decentra.config.stages import WARMUP_GROWTH, decode_stage
 from decentra.errors import ConfigError
 from decentra.host.stage_plan import StageRequest
 from decentra.protocol import limits, log
 from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.run_state import RunState
 from tests.support.coordinating import DENSE, manifest
 from tests.support.public_data import listed_dataset
@@ -29,7 +31,7 @@ def new_run(stop: StopSpec, **changes: Any) -> RunState:
     rules: Manifest = manifest().model_copy(
         update={"stop": stop, "sft": {"learning_rate": LR}, **changes}
     )
-    state = RunState(rules)
+    state = new_run_state(resolve(rules))
     state.apply(1, state.snapshot())
     return state
 
@@ -48,7 +50,7 @@ def train(state: RunState, num_rounds: int) -> None:
 
 
 def start(state: RunState, **request: Any) -> None:
-    staged = next_stage(state, RUN_KEY, **request)
+    staged = next_stage(manifest(), state, RUN_KEY, **request)
     state.apply(state.number + 1, replace(staged, start=state.counts))
 
 
@@ -97,10 +99,12 @@ def test_a_new_dataset_keeps_the_schedule(num_rounds: int) -> None:
 
 def test_the_limits_follow_the_stage() -> None:
     state = new_run(StopSpec(tokens=1 << 40))
-    first = limits.first_limit(state.staged_manifest)
+    first = limits.first_limit(state.rules.limit, state.stage.spec)
     start(state, is_cooldown=True, num_tokens=8000, learning_rate=2 * LR)
-    assert limits.first_limit(state.staged_manifest).rms == pytest.approx(2 * first.rms, rel=0.01)
-    assert limits.max_tokens(state.staged_manifest, state.fragment_states[DENSE]) == 1000
+    assert limits.first_limit(state.rules.limit, state.stage.spec).rms == pytest.approx(
+        2 * first.rms, rel=0.01
+    )
+    assert limits.max_tokens(state.stage.spec, state.fragment_states[DENSE]) == 1000
 
 
 requests = st.sampled_from(
@@ -131,7 +135,7 @@ def test_the_learning_rate_never_jumps_up_and_a_snapshot_has_the_plan(
         floor = 0.01 * state.stage.spec.peak_lr
         assert 0 < state.learning_rate <= 1.001 * WARMUP_GROWTH * max(before, floor)
 
-    restored = RunState(state.manifest)
+    restored = new_run_state(state.rules)
     restored.apply(state.number, state.snapshot())
     assert (restored.stages, restored.milestones) == (state.stages, state.milestones)
     assert rounds_until_end(restored) == rounds_until_end(state) < 1000
@@ -174,7 +178,7 @@ def test_a_stage_holds_a_dataset_of_700_files() -> None:
         for n in range(700)
     ]
     dataset = DatasetSpec.model_validate(listed_dataset("text") | {"files": files})
-    stage = StageSpec.from_manifest(manifest()).model_copy(update={"dataset": dataset})
+    stage = resolve(manifest()).stages.first.model_copy(update={"dataset": dataset})
     assert decode_stage(stage.encode()).dataset.id == dataset.id
 
 

@@ -11,7 +11,7 @@ from decentra.models import muon
 from decentra.models.moe.experts import named_projections
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
-from decentra.protocol.limits import first_limit
+from tests.support.coordinating import first_limit
 from tests.support.pretraining import scratch_manifest
 from tests.support.tiny import tiny_model
 from tests.support.training import ARGUMENTS, as_batch, make_adamw

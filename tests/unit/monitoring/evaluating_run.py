@@ -4,13 +4,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from decentra.averaging.client import RunStatus
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.monitoring.history_report import describe_history, summarise_history
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.messages import Counters, Diagnostics, Heartbeat
 from decentra.runs.reading.reader import History
@@ -76,8 +76,10 @@ class EvaluatingRun:
     def status(self) -> RunReport:
         swarm = self.coordinator.views.complete()
         diagnostics = Diagnostics(evaluations=self.log.newest())
-        return build_status(RunStatus(self.coordinator.state, swarm, diagnostics))
+        return build_status(
+            RunStatus(self.coordinator.manifest, self.coordinator.state, swarm, diagnostics)
+        )
 
     def history(self) -> str:
-        history = History(self.coordinator.state, [], self.log.read())
+        history = History(self.coordinator.manifest, self.coordinator.state, [], self.log.read())
         return describe_history(history, summarise_history(history, None))

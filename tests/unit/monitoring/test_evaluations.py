@@ -13,6 +13,7 @@ from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.prometheus import format_metrics
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.loss_trend import LossRise
+from decentra.runs.run_losses import read_losses
 from decentra.storage.evaluations import EVALUATIONS_FILE
 from tests.support.rendering import rendered
 from tests.unit.monitoring.evaluating_run import DENSE_RUN, EvaluatingRun
@@ -123,7 +124,9 @@ def test_the_evaluation_of_a_peer_that_left_long_ago_does_not_count(run: Evaluat
         PeerEvaluation(PeerId("a"), "anna", 1.0, 5, held_out_loss=4.0),
         PeerEvaluation(PeerId("b"), "ben", 9.0, 500, held_out_loss=1.0),
     ]
-    summary = summarise_evaluations(evaluations, run.coordinator.state)
+    summary = summarise_evaluations(
+        evaluations, read_losses(run.coordinator.manifest, run.coordinator.state)
+    )
     assert summary.held_out_loss == 1.0
     assert "does not cover the data of anna" in summary.description
 

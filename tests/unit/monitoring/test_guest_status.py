@@ -79,5 +79,5 @@ def test_own_data_in_a_run_with_a_dataset_is_reported(tmp_path, changes, is_warn
     assert "own_data" not in run.status()["warnings"]
     run.report("fred", 0, 2.0, num_rows=50)
     assert ("dataset: fred." in run.status()["warnings"].get("own_data", "")) == is_warned
-    record = async_record(run.coordinator.state, run.log.read(), 0, "")
+    record = async_record(run.coordinator.manifest, run.coordinator.state, run.log.read(), 0, "")
     assert record.warning.endswith("These peers trained on their own data: fred.")

@@ -5,16 +5,16 @@ from pathlib import Path
 
 import pytest
 
+from decentra.averaging.client import RunStatus
 from decentra.config import Manifest, RunKind
 from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol import log
 from decentra.protocol.coordination.coordinator import Coordinator
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import Diagnostics
 from decentra.runs.learning import NOT_IMPROVED
-from decentra.runs.losses import model_warning
+from decentra.runs.run_losses import read_losses
 from tests.support.rendering import rendered
 from tests.unit.monitoring.evaluating_run import DENSE_RUN, EvaluatingRun
 from tests.unit.protocol.test_results import ANNA, BEN, close_round, score, sync_run, trained
@@ -48,7 +48,10 @@ def warning_of(run: EvaluatingRun) -> str:
     """Returns the warning of `status`, after checking that the model card has the same one."""
     state = run.coordinator.state
     warning = run.status()["warnings"].get("no_improvement", "")
-    assert model_warning(run.log.read(), state, state.num_rounds) == warning
+    assert (
+        read_losses(run.coordinator.manifest, state).model_warning(run.log.read(), state.num_rounds)
+        == warning
+    )
     return warning
 
 
@@ -58,7 +61,9 @@ def test_every_screen_names_the_peer_whose_loss_has_risen(tmp_path: Path) -> Non
     assert warning.startswith(f"{NOT_IMPROVED} gus (loss 4.500 to 8.600). ")
     assert warning in rendered(run.status(), width=600)
     assert warning == organiser_details(run.status())["warning"]
-    assert not model_warning(run.log.read(), run.coordinator.state, 5), "too early to tell"
+    assert not read_losses(run.coordinator.manifest, run.coordinator.state).model_warning(
+        run.log.read(), 5
+    ), "too early to tell"
 
 
 @pytest.mark.parametrize(
@@ -105,7 +110,11 @@ def test_a_healthy_status_has_one_record_for_each_peer(tmp_path: Path) -> None:
 
 
 def status_of(coordinator: Coordinator) -> RunReport:
-    return build_status(RunStatus(coordinator.state, coordinator.views.complete(), Diagnostics()))
+    return build_status(
+        RunStatus(
+            coordinator.manifest, coordinator.state, coordinator.views.complete(), Diagnostics()
+        )
+    )
 
 
 def test_a_synchronous_run_reports_it_while_training_and_once_at_its_end() -> None:
@@ -119,7 +128,7 @@ def test_a_synchronous_run_reports_it_while_training_and_once_at_its_end() -> No
         close_round(coordinator)
     assert not warnings[0]
     assert warnings[1].startswith(f"{NOT_IMPROVED} anna (loss 2.000 to 2.200). ")
-    assert model_warning([], coordinator.state, 4) == warnings[1]
+    assert read_losses(coordinator.manifest, coordinator.state).model_warning([], 4) == warnings[1]
 
     coordinator.command(log.Stopping("enough"), 0.0)
     score(coordinator, ANNA, 2.2)

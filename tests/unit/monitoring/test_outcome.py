@@ -20,7 +20,9 @@ FLAT = (4.5,) * len(FALLING)
 
 def failure_at_end(coordinator: Coordinator, run: EvaluatingRun | None = None) -> type | None:
     coordinator.command(log.Ended("enough"), 0.0)
-    failure = describe_failure(coordinator.state, [] if run is None else run.log.read())
+    failure = describe_failure(
+        coordinator.manifest, coordinator.state, [] if run is None else run.log.read()
+    )
     return None if failure is None else type(failure)
 
 

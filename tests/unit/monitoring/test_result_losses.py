@@ -40,7 +40,9 @@ def end(run):
 
 def card_of(run):
     state = run.coordinator.state
-    return async_record(state, run.log.read(), state.num_rounds, state.weights)
+    return async_record(
+        run.coordinator.manifest, state, run.log.read(), state.num_rounds, state.weights
+    )
 
 
 @pytest.fixture
@@ -89,7 +91,9 @@ def test_the_outcome_follows_the_final_weights_and_not_an_earlier_gain(run):
     evaluate(run, "dora", 8, 1.0)
     evaluate(run, "fred", 10, 4.1)
     end(run)
-    assert isinstance(describe_failure(run.coordinator.state, run.log.read()), NoResult)
+    assert isinstance(
+        describe_failure(run.coordinator.manifest, run.coordinator.state, run.log.read()), NoResult
+    )
 
 
 def test_the_final_losses_can_be_read_as_soon_as_the_run_has_ended(run):
@@ -114,6 +118,6 @@ def test_the_card_has_the_final_loss_of_weights_that_a_rollback_restored(run):
     )
     run.coordinator.handle(PeerId("dora"), Heartbeat(1, counters), 2.0)
     assert end(run)["held_out_loss"] == 2.5
-    card = async_record(state, run.log.read(), 5, state.weights)
+    card = async_record(run.coordinator.manifest, state, run.log.read(), 5, state.weights)
     assert card.table[1:] == [("dora", "4.000", "2.500", "5")]
     assert "No peer has evaluated" not in card.note

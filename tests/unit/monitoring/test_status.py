@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
+from decentra.averaging.client import RunStatus
 from decentra.config import Manifest, ModelSpec
+from decentra.config.resolve import resolve
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.plot import plot_curves
@@ -15,11 +17,10 @@ from decentra.monitoring.status import build_status
 from decentra.monitoring.summary import headline
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.coordinator import Coordinator
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.log import FragmentState, Rights
 from decentra.protocol.messages import Counters, Diagnostics, Goodbye, Heartbeat, Role, SwarmView
-from decentra.protocol.run_state import RunState
+from decentra.protocol.modes import new_run_state
 from decentra.runtime.units import format_bytes, format_count
 from tests.support.coordinating import greet, report, started, submit, with_shares
 from tests.support.rendering import rendered
@@ -58,13 +59,19 @@ def small_run(*, has_trained: bool) -> RunReport:
 
 def status_of(coordinator: Coordinator, now_s: float) -> RunReport:
     diagnostics = Diagnostics(coordinator.waits_for(now_s))
-    return build_status(RunStatus(coordinator.state, coordinator.views.complete(), diagnostics))
+    return build_status(
+        RunStatus(
+            coordinator.manifest, coordinator.state, coordinator.views.complete(), diagnostics
+        )
+    )
 
 
 def test_tokens_come_from_the_log_when_a_restarted_host_has_no_counters() -> None:
     dense = FragmentState(DENSE, INITIAL_WEIGHTS, tokens=(700,))
-    state = RunState(Manifest(name="restarted"), fragment_states={DENSE: dense})
-    status = build_status(RunStatus(state, SwarmView()))
+    restarted = Manifest(name="restarted")
+    state = new_run_state(resolve(restarted))
+    state.fragment_states[DENSE] = dense
+    status = build_status(RunStatus(restarted, state, SwarmView()))
     assert status["num_tokens"] == 700
 
 

@@ -37,7 +37,7 @@ def test_a_rollback_removes_the_losses_and_the_warning_of_discarded_weights(tmp_
     status = run.status()
     assert (status["held_out_loss"], status["loss"], status["warnings"]) == (1.5, None, {})
     for records in (run.log.read(), run.open_log().read()):
-        table = async_record(run.coordinator.state, records, 9, "").table
+        table = async_record(run.coordinator.manifest, run.coordinator.state, records, 9, "").table
         assert table[1:] == [("dora", "4.500", "1.500", "4")]
 
 

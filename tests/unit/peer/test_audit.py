@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from decentra.config.resolve import resolve
 from decentra.errors import Unreachable
 from decentra.gossip.exchange import Exchange
 from decentra.ids import Buffer, PeerId, compute_digest
@@ -33,13 +34,13 @@ class AuditedPeer:
     def __init__(self, root: Path) -> None:
         run = manifest()
         trust = TrustChain(run.run_id(), Keypair.generate().public)
-        view = RunView(ANNA, SignedLog(run, trust), False)
+        view = RunView(ANNA, SignedLog(resolve(run), trust), False)
         view.state.host = HOST
         view.peers[BEN] = PeerView(BEN, "Ben", Role.TRAINER, is_live=True)
         self.uploaded: list[bytes] = []
         self.log = AuditLog(root)
         self.events = Recorder()
-        self.auditor = Auditor(view, self.log, self.events)
+        self.auditor = Auditor(view, run.run_id(), self.log, self.events)
         exchange = Exchange(None, bytes, lambda _peer: ())
         self._links = Links(view, self, exchange, Traffic(), self.auditor)
 

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, parse_config
+from decentra.config.resolve import resolve
 from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import Digest, FragmentId
 from decentra.ipc.trainer_proxy import TrainerProgress
@@ -22,7 +23,7 @@ PROGRESS = TrainerProgress(num_steps=10, tokens=(1000,))
 
 def new_tracker(codec: str, **sections: Any) -> DeltaTracker:
     values = {"name": "m", "codec": {"name": codec}, **sections}
-    return DeltaTracker(FRAGMENT, parse_config(Manifest, values, "test"))
+    return DeltaTracker(FRAGMENT, resolve(parse_config(Manifest, values, "test")).codecs)
 
 
 def noise(seed: int) -> Tensor:
@@ -93,7 +94,7 @@ def test_with_error_decay_a_trainer_keeps_a_part_of_what_nobody_else_has(run_for
         outer={"optimizer": "nesterov"},
         codec={"name": "topk64", "error_decay": 0.25},
     )
-    tracker = DeltaTracker(FRAGMENT, manifest)
+    tracker = DeltaTracker(FRAGMENT, resolve(manifest).codecs)
     weights_N = noise(0)
     trained_N = noise(1)
     live_N = weights_N + trained_N

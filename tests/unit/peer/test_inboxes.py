@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from decentra.config import Manifest, parse_config
+from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import encode_packet
 from decentra.ids import FragmentId
 from decentra.peer.reducing.async_queues import DeltaQueue
@@ -53,7 +54,7 @@ def test_damaged_deltas_alone_give_no_update(tmp_path: Path) -> None:
 
 
 def test_a_guests_delta_only_accompanies_a_members() -> None:
-    inbox = DeltaQueue(manifest(), start=1)
+    inbox = DeltaQueue(resolve(manifest()).pacing, start=1, clips_deltas=True)
     inbox.guests = {BEN: True}
     inbox.add(BEN, received(b"packet"))
     assert not inbox.select([ANNA], now=1000.0)
@@ -62,7 +63,7 @@ def test_a_guests_delta_only_accompanies_a_members() -> None:
 
 
 def test_a_sender_causes_one_round_in_each_interval() -> None:
-    inbox = DeltaQueue(manifest(min_interval_s=10), start=1)
+    inbox = DeltaQueue(resolve(manifest(min_interval_s=10)).pacing, start=1, clips_deltas=True)
     num_rounds = 0
     for now in range(95):
         inbox.add(ANNA, received(b"packet", now))

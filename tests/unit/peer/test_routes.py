@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+from decentra.averaging.client import RunStatus
+from decentra.config.resolve import resolve
 from decentra.ids import FragmentId, PeerId
 from decentra.monitoring.page_data import organiser_details
 from decentra.monitoring.report import RunReport
@@ -10,7 +12,6 @@ from decentra.peer.network.routes import classify_route
 from decentra.peer.view import RunView
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import SignedLog
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import Counters, PeerView, Plan, Role, Route, SwarmView
 from tests.support.coordinating import ANNA, BEN, CLEO, HOST, manifest, started
 from tests.support.rendering import rendered
@@ -26,7 +27,7 @@ def peer_view(peer: PeerId, route: Route | None = None, num_reduced: int = 0) ->
 
 def view_with(*reducers: PeerId) -> RunView:
     rules = manifest()
-    view = RunView(ANNA, SignedLog(rules, TrustChain(rules.run_id(), bytes(32))))
+    view = RunView(ANNA, SignedLog(resolve(rules), TrustChain(rules.run_id(), bytes(32))))
     view.update(Plan(tuple((FragmentId(f"{reducer}/0"), reducer) for reducer in reducers)))
     return view
 
@@ -43,7 +44,9 @@ def test_the_least_direct_way_to_a_reducer_counts() -> None:
 
 def status_of(*peers: PeerView) -> RunReport:
     coordinator, _ = started(manifest())
-    return build_status(RunStatus(coordinator.state, SwarmView(peers, host=HOST)))
+    return build_status(
+        RunStatus(coordinator.manifest, coordinator.state, SwarmView(peers, host=HOST))
+    )
 
 
 def test_the_terminal_and_the_page_say_who_carries_the_traffic() -> None:

@@ -8,7 +8,6 @@ import pytest
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.coordination.effects import Write
-from decentra.protocol.limits import first_limit
 from decentra.protocol.messages import DeltaId, IncludedDelta
 from tests.support.coordinating import (
     ANNA,
@@ -19,6 +18,7 @@ from tests.support.coordinating import (
     HOST,
     INITIAL_WEIGHTS,
     TRUSTED,
+    first_limit,
     greet,
     manifest,
     merge,
@@ -48,7 +48,7 @@ def test_an_update_is_committed_once_the_host_reports_it() -> None:
         senders=(0, 1),
         tokens=(5,),
         reducer=BEN,
-        limit=first_limit(coordinator.state.manifest),
+        limit=first_limit(coordinator.manifest),
         residual=update.residual,
     )
     assert submit(coordinator, update) == [Write(log.Commit(senders, (logged,)))]

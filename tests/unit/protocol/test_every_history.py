@@ -30,6 +30,7 @@ import pytest
 import torch
 
 from decentra.config import CodecSpec
+from decentra.config.resolve import resolve
 from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.ipc.trainer_proxy import TrainerProgress
@@ -185,7 +186,7 @@ class Services:
         self.restart_trainer = cache(self._restart_trainer)
         self.restore = cache(self._restore)
 
-        coordinator = Coordinator(MANIFEST, 0.0)
+        coordinator = Coordinator(resolve(MANIFEST), 0.0)
         entries = entries_in(begin_term(coordinator, 0) + connect_all(coordinator, (0, 0)))
         self.first = Service(LogPosition(entries, folded(MANIFEST, entries)))
         self._pickled = {self.first: pickle.dumps(coordinator)}
@@ -226,7 +227,7 @@ class Services:
         term = service.term + 1
         state = folded(MANIFEST, position.entries)
         state.number -= 1  # the term's snapshot takes no number, so all terms share their positions
-        coordinator = Coordinator(MANIFEST, 0.0)
+        coordinator = Coordinator(resolve(MANIFEST), 0.0)
         coordinator.load(state)
         begin_term(coordinator, term)
         assert not connect_all(coordinator, service.trainer_processes)
@@ -274,7 +275,7 @@ class Trainers:
         self._trackers: dict[str, TrackerState] = {}
 
     def start(self, peer: PeerId, position: LogPosition, process: int = 0) -> Trainer:
-        tracker = self._freeze(DeltaTracker(FRAGMENT, MANIFEST))
+        tracker = self._freeze(DeltaTracker(FRAGMENT, resolve(MANIFEST).codecs))
         return Trainer(peer, position, position.weights, tracker, process)
 
     def _encode(self, trainer: Trainer) -> Trainer:

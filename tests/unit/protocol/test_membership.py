@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.config import AdmissionSpec
+from decentra.config.resolve import resolve
 from decentra.errors import HostBusy, Refused, Revoked
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
@@ -160,7 +161,7 @@ def test_an_evicted_peer_is_revoked_with_its_invite() -> None:
     assert ANNA not in coordinator.peers
 
     invited_only = RULES.model_copy(update={"admission": AdmissionSpec(mode="invited")})
-    coordinator.state.manifest = invited_only
+    coordinator.state.rules = resolve(invited_only)
     admit(coordinator, ANNA, 2.0)  # it needs no invite any more
     coordinator.command(log.Revocation(INVITED.invite, "the organiser revoked it"), 2.0)
     with pytest.raises(Revoked):

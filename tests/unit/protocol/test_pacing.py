@@ -6,6 +6,8 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decentra.config import Manifest
+from decentra.config.resolve import resolve
 from decentra.config.sections import RoundSpec
 from decentra.ids import PeerId
 from decentra.protocol import pacing
@@ -13,7 +15,7 @@ from decentra.protocol.bounds import MAX_COUNT
 from decentra.protocol.messages import Counters, Plan, SlowTrainers
 
 STEP_TOKENS = 100
-ROUNDS = RoundSpec(inner_steps=5)
+ROUNDS = resolve(Manifest(name="run", rounds=RoundSpec(inner_steps=5))).pacing
 MALLORY = PeerId("mallory")
 ANNA = PeerId("anna")
 

@@ -6,6 +6,7 @@ from itertools import product
 import pytest
 
 from decentra.config import Manifest, StopSpec
+from decentra.config.resolve import resolve
 from decentra.errors import RejectedPayload
 from decentra.ids import PeerId
 from decentra.protocol import log, results, serialization
@@ -21,15 +22,16 @@ from decentra.protocol.messages import (
     ResumePoint,
     Role,
 )
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.run_state import RunState
 from decentra.runs.exporting.training_record import async_record, with_previous_losses
-from decentra.runs.losses import current_evaluations
 from decentra.runs.result import (
     describe_result,
     report_chosen_result,
     report_result,
     result_table,
 )
+from decentra.runs.run_losses import read_losses
 from tests.support.coordinating import (
     ANNA,
     BEN,
@@ -56,7 +58,9 @@ def chosen(*curves: list[float | None], rules: Manifest | None = None) -> int:
     losses = {}
     for index, curve in enumerate(curves):
         losses[f"peer-{index}"] = {n: loss for n, loss in enumerate(curve) if loss is not None}
-    return results.choose_result(rules or sync_run(), losses, range(len(curves[0]))).round
+    return results.choose_result(
+        resolve(rules or sync_run()).slices, losses, range(len(curves[0]))
+    ).round
 
 
 # ---------------------------------------------------------------- the choice
@@ -74,7 +78,9 @@ def test_the_first_and_the_last_round_and_a_few_between_are_validated(
     epochs: float, num_rounds: int, expected: list[int]
 ) -> None:
     rules = sync_run(num_rounds, epochs)
-    assert [n for n in range(num_rounds + 1) if results.is_validated(rules, n)] == list(expected)
+    assert [
+        n for n in range(num_rounds + 1) if results.is_validated(resolve(rules).slices, n)
+    ] == list(expected)
 
 
 def test_the_best_earlier_round_wins_if_most_peers_overfit() -> None:
@@ -115,10 +121,12 @@ def test_a_peer_that_has_left_keeps_the_gain_that_it_has_reported() -> None:
 
 def test_the_result_contains_training_of_a_latecomer_that_abstains() -> None:
     losses = {"anna": dict(enumerate(OVERFITS)), "ben": {}}
-    assert results.choose_result(sync_run(), losses, range(4), {"ben": 2}).round == 2
-    assert results.choose_result(sync_run(), losses, range(4), {"ben": 3}) == log.Result(
-        3, "round 2 is better for most peers, but contains no training of ben"
+    assert (
+        results.choose_result(resolve(sync_run()).slices, losses, range(4), {"ben": 2}).round == 2
     )
+    assert results.choose_result(
+        resolve(sync_run()).slices, losses, range(4), {"ben": 3}
+    ) == log.Result(3, "round 2 is better for most peers, but contains no training of ben")
 
 
 def test_a_peer_whose_loss_hardly_moves_does_not_force_the_last_round() -> None:
@@ -128,7 +136,7 @@ def test_a_peer_whose_loss_hardly_moves_does_not_force_the_last_round() -> None:
 def test_the_reason_names_a_peer_whose_missing_score_rules_a_round_out() -> None:
     overfits = dict(enumerate(OVERFITS))
     losses = {"anna": overfits, "ben": overfits, "cleo": {0: 2.0, 3: 1.0}}
-    result = results.choose_result(sync_run(), losses, range(4))
+    result = results.choose_result(resolve(sync_run()).slices, losses, range(4))
     assert result == log.Result(
         3, "round 2 is better for most peers, but was not validated by cleo"
     )
@@ -173,7 +181,7 @@ def test_an_earlier_round_must_be_better_on_one_set_and_worse_on_none(
 ) -> None:
     earlier = {"anna": {"v1": dict(enumerate(old))}}
     result = results.choose_result(
-        sync_run(), {"anna": dict(enumerate(new))}, range(4), None, earlier
+        resolve(sync_run()).slices, {"anna": dict(enumerate(new))}, range(4), None, earlier
     )
     assert result.round == expected
 
@@ -233,12 +241,12 @@ def test_a_run_ends_with_its_result_when_the_last_scores_are_in() -> None:
     score(coordinator, BEN, OVERFITS[-1])
     state = coordinator.state
     assert state.result.round == 1
-    text = describe_result(report_chosen_result(state))
+    text = describe_result(report_chosen_result(sync_run(), state))
     assert "The result is round 1 of 3" in text
     assert "2.400  2.100" in text
     assert "has not improved" not in text
 
-    copy = RunState(state.manifest)
+    copy = new_run_state(state.rules)
     copy.apply(state.number, state.snapshot())
     assert (copy.scores, copy.result) == (state.scores, state.result)
 
@@ -248,7 +256,7 @@ def test_the_headline_has_the_scores_of_the_log_whatever_the_records_say() -> No
     records = [PeerEvaluation(peer, str(peer), 0.0, 3, held_out_loss=9.0) for peer in (ANNA, BEN)]
 
     def shown() -> list[tuple[int, float | None]]:
-        current = current_evaluations(records, coordinator.state)
+        current = read_losses(sync_run(), coordinator.state).current(records)
         return [(item.round, item.held_out_loss) for item in current]
 
     assert shown() == [(2, OVERFITS[2])] * 2
@@ -256,7 +264,9 @@ def test_the_headline_has_the_scores_of_the_log_whatever_the_records_say() -> No
     assert shown() == [(3, OVERFITS[3]), (2, OVERFITS[2])]
     score(coordinator, BEN, OVERFITS[3])
     assert shown() == [(1, OVERFITS[1])] * 2, "round 1 is the result"
-    assert not current_evaluations(records, trained(OVERFITS[:1]).state), "round 0 is no news"
+    assert not read_losses(sync_run(), trained(OVERFITS[:1]).state).current(records), (
+        "round 0 is no news"
+    )
 
 
 def test_a_last_round_without_a_finite_loss_is_not_the_result() -> None:
@@ -312,7 +322,7 @@ def test_only_silence_a_goodbye_or_an_order_ends_the_wait_for_a_score(
 
 def test_a_host_that_restarts_still_waits_for_the_last_scores() -> None:
     before = trained(OVERFITS[:-1]).state
-    coordinator = Coordinator(before.manifest, 0.0)
+    coordinator = Coordinator(before.rules, 0.0)
     coordinator.load(before)
     coordinator.begin_term(before.term, before.certificate, HOST, 0.0)
     coordinator.handle(HOST, Hello(HOST, "again", Role.STORAGE, "host"), 0.0)
@@ -334,7 +344,7 @@ def test_a_stopped_run_validates_the_round_that_it_has_reached() -> None:
     coordinator.command(log.Stopping("enough"), 0.0)
     assert score(coordinator, ANNA, 2.0)
     assert score(coordinator, BEN, 1.0)
-    warning = report_chosen_result(coordinator.state)["warning"]
+    warning = report_chosen_result(sync_run(), coordinator.state)["warning"]
     assert "has not improved on the held-out rows of anna." in warning
 
 
@@ -343,11 +353,11 @@ def test_scores_of_rounds_that_were_taken_back_do_not_count() -> None:
     state = coordinator.state
     abandoned = state.get_round_weights(1)
     score(coordinator, ANNA, 1.0)
-    initial = ((DENSE, state.manifest.initial_checkpoint[DENSE]),)
+    initial = ((DENSE, state.rules.weights.initial[DENSE]),)
     coordinator.command(log.Rollback(initial, "back", round=0), 0.0)
     close_round(coordinator)
     assert not score(coordinator, ANNA, 1.0, held_out_weights=abandoned)
-    assert [peer["loss"] for peer in report_result(state, 1)["peers"]] == [None, None]
+    assert [peer["loss"] for peer in report_result(sync_run(), state, 1)["peers"]] == [None, None]
     assert score(coordinator, ANNA, 1.5)
 
 
@@ -396,7 +406,7 @@ def resumed(rules: Manifest | None = None) -> Coordinator:
 
 
 def losses_shown(state: RunState, number: int) -> dict[str, list[str]]:
-    return {row[0]: row[1:3] for row in result_table(report_result(state, number))[1:]}
+    return {row[0]: row[1:3] for row in result_table(report_result(sync_run(), state, number))[1:]}
 
 
 @pytest.mark.parametrize("initial_loss", [3.0, None])
@@ -412,7 +422,7 @@ def test_new_data_after_a_resume_keeps_the_first_results(initial_loss: float | N
     coordinator.command(ParticipantCommand(excused=(BEN,)), 0.0)
     assert is_over_at(coordinator, 0.0)
 
-    state = RunState(coordinator.state.manifest)
+    state = new_run_state(coordinator.state.rules)
     snapshot = serialization.to_bytes(coordinator.state.snapshot())
     state.apply(coordinator.state.number, serialization.from_bytes(log.Snapshot, snapshot))
     assert losses_shown(state, 6) == {
@@ -423,7 +433,7 @@ def test_new_data_after_a_resume_keeps_the_first_results(initial_loss: float | N
         "ben (round 3)": ["2.000", "1.500"],
     }
     assert losses_shown(state, 2) == {name: ["2.000", "1.600"] for name in ("anna", "ben")}
-    warning = report_chosen_result(state)["warning"]
+    warning = report_chosen_result(sync_run(), state)["warning"]
     assert "worse on the earlier rows of anna/v1 (loss 1.500 to 1.900 since round 3)" in warning
 
     state.apply(state.number + 1, log.Rollback((), "back", round=1))
@@ -441,17 +451,20 @@ def test_a_run_of_an_earlier_format_writes_no_new_fields() -> None:
 
 
 def test_the_hosts_records_keep_the_first_results_where_the_log_does_not() -> None:
-    state = resumed(sync_run(format=13)).state
+    earlier = sync_run(format=13)
+    state = resumed(earlier).state
     records = [
         PeerEvaluation(ANNA, "anna", 0.0, number, loss, initial, TrainingStats(num_rows))
         for number, loss, initial, num_rows in [(1, 1.8, 2, 60), (2, 1.6, 2, 60), (3, 2.8, 3, 90)]
     ]
     first = ("anna (round 2)", "2.000", "1.600")
-    assert [row[:3] for row in async_record(state, records, 3, "").table[1:]] == [
+    assert [row[:3] for row in async_record(earlier, state, records, 3, "").table[1:]] == [
         ("anna", "3.000", "2.800"),
         first,
     ]
-    table = result_table(with_previous_losses(report_result(state, 3), state, records))
+    table = result_table(
+        with_previous_losses(report_result(earlier, state, 3), earlier, state, records)
+    )
     assert first in [tuple(row[:3]) for row in table]
 
 

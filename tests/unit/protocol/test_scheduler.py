@@ -4,10 +4,11 @@ from collections import Counter
 
 import pytest
 
+from decentra.config.resolve import MIN_SAMPLE_SIZE
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.addresses import relayed_address
-from decentra.protocol.coordination.client_sampling import MIN_SAMPLE_SIZE, ClientSampler
+from decentra.protocol.coordination.client_sampling import ClientSampler
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.messages import Counters, Goodbye, Heartbeat, Role
 from tests.support.coordinating import (

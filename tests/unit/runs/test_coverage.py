@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from decentra.averaging.client import RunStatus
 from decentra.averaging.entry_events import EntryReporter
 from decentra.cli.requirements import describe_budget
+from decentra.config.resolve import resolve
 from decentra.config.sections import StopSpec
 from decentra.host.invites import Invitees, describe_participants, participant_warnings
 from decentra.ids import PeerId
@@ -18,7 +20,6 @@ from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol import log
 from decentra.protocol.clipping_notices import clipping_notices
-from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.log_encoding import NumberedEntry
 from decentra.protocol.messages import (
     Counters,
@@ -28,8 +29,8 @@ from decentra.protocol.messages import (
     Heartbeat,
     ResumePoint,
 )
+from decentra.protocol.modes import new_run_state
 from decentra.protocol.names import pseudonym
-from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import report_coverage, without_experts
 from decentra.runs.exporting.training_record import sync_record, with_public_names
 from decentra.runs.result import report_result
@@ -78,7 +79,7 @@ class SlicedRun:
     def status(self) -> RunReport:
         self.coordinator.commit(200.0)
         diagnostics = Diagnostics(self.coordinator.waits_for(200.0))
-        run = RunStatus(self.state, self.coordinator.views.complete(), diagnostics)
+        run = RunStatus(RULES, self.state, self.coordinator.views.complete(), diagnostics)
         return build_status(run, run_dir=Path("my run"))
 
 
@@ -100,7 +101,7 @@ def test_the_result_reports_the_real_passes_over_a_repeated_dataset() -> None:
     run = SlicedRun(anna=300, ben=60)  # With batches of 8, an epoch has at least 120 rows.
     for _ in range(2):
         run.close(anna=1, ben=1)
-    assert report_result(run.state, 2)["choice"].endswith("passes is 3 for ben.")
+    assert report_result(RULES, run.state, 2)["choice"].endswith("passes is 3 for ben.")
 
 
 def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path: Path) -> None:
@@ -119,7 +120,9 @@ def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path
     assert page["warning"].endswith("'decentra resume' has all peers repeat their epochs.")
     assert "allow" not in page["warning"]
 
-    training = sync_record(report_result(run.state, 1), report_coverage(run.state)["unfinished"])
+    training = sync_record(
+        report_result(RULES, run.state, 1), report_coverage(run.state)["unfinished"]
+    )
     write_card(tmp_path, ModelCard(training=training))
     card = (tmp_path / "README.md").read_text()
     assert "| &#42;ben | - | - | 0% |\n" in card
@@ -216,18 +219,26 @@ def test_losses_of_undone_rounds_are_forgotten(tmp_path: Path, num_unseen_rounds
 def test_the_host_says_whom_it_awaits_and_what_does_not_fit() -> None:
     guests = Invitees(("anna", "ben"))
     assert "in 4 rounds" in describe_budget(RULES)
-    assert "2 trainers of any name" in describe_participants(Invitees(), RunState(RULES))
-    assert "3 trainers of any name" in describe_participants(Invitees(uses=3), RunState(RULES))
-    assert "2 trainers of any name" in describe_participants(Invitees(uses=500), RunState(RULES))
-    assert "anna, ben, and any other peer" in describe_participants(guests, RunState(RULES))
-    assert not participant_warnings(guests, RunState(RULES))
-    assert not describe_participants(guests, RunState(manifest()))
-
-    state = RunState(
-        with_shares(8, 4).model_copy(update={"mode": "sync", "stop": StopSpec(epochs=1, peers=3)})
+    assert "2 trainers of any name" in describe_participants(
+        Invitees(), new_run_state(resolve(RULES))
     )
+    assert "3 trainers of any name" in describe_participants(
+        Invitees(uses=3), new_run_state(resolve(RULES))
+    )
+    assert "2 trainers of any name" in describe_participants(
+        Invitees(uses=500), new_run_state(resolve(RULES))
+    )
+    assert "anna, ben, and any other peer" in describe_participants(
+        guests, new_run_state(resolve(RULES))
+    )
+    assert not participant_warnings(guests, RULES, new_run_state(resolve(RULES)))
+    assert not describe_participants(guests, new_run_state(resolve(manifest())))
+
+    stop = StopSpec(epochs=1, peers=3)
+    for_three = with_shares(8, 4).model_copy(update={"mode": "sync", "stop": stop})
+    state = new_run_state(resolve(for_three))
     assert "anna, ben, 1 trainer of any name" in describe_participants(guests, state)
-    trust, shares, peers = participant_warnings(replace(guests, is_trusted=True), state)
+    trust, shares, peers = participant_warnings(replace(guests, is_trusted=True), for_three, state)
     assert "no effect" in trust
     assert "4 shares" in shares
     assert "waits for 3" in peers
@@ -308,11 +319,10 @@ def test_the_card_of_an_earlier_format_has_only_invited_names() -> None:
     run = SlicedRun(anna=8, mkeller=8)
     run.write(replace(run.state.participants["anna"], invite="invite"))
     run.close(anna=1, mkeller=0.5)
-    record = sync_record(report_result(run.state, 1), "")
-    assert with_public_names(record, run.state) == record
+    record = sync_record(report_result(RULES, run.state, 1), "")
+    assert with_public_names(record, RULES, run.state) == record
 
-    run.state.manifest = RULES.model_copy(update={"format": 13})
-    public = with_public_names(record, run.state)
+    public = with_public_names(record, RULES.model_copy(update={"format": 13}), run.state)
     name = pseudonym(PeerId("mkeller"))
     assert [row[0] for row in public.table] == ["peer", "anna", name]
     assert name in public.warning

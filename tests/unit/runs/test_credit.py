@@ -60,8 +60,8 @@ def test_a_peer_that_begins_during_the_download_is_credited():
 
 def test_the_round_of_a_rollback_stands_for_the_restored_weights():
     state, effects = roll_back_bens_round(manifest())
-    assert replay_credit(state.manifest, numbered(effects), 2) == {"anna": 5}
-    assert replay_credit(state.manifest, numbered(effects), 3) == {"anna": 10}
+    assert replay_credit(state.rules, numbered(effects), 2) == {"anna": 5}
+    assert replay_credit(state.rules, numbered(effects), 3) == {"anna": 10}
 
 
 def test_a_round_of_experts_has_every_commit_until_the_next_round():
@@ -69,7 +69,7 @@ def test_a_round_of_experts_has_every_commit_until_the_next_round():
     for number, (peer, expert) in enumerate([(ANNA, 0), (BEN, 1), (ANNA, 0)], 1):
         effects += merge(coordinator, number, peer, fragment=FragmentId(f"expert.{expert}/0"))
     assert coordinator.state.num_rounds == 2
-    assert replay_credit(coordinator.state.manifest, numbered(effects), 1) == {"anna": 5, "ben": 5}
+    assert replay_credit(coordinator.state.rules, numbered(effects), 1) == {"anna": 5, "ben": 5}
 
 
 def test_a_stage_says_that_it_counts_rounds_that_were_rolled_back():

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from decentra.config import PeerConfig
+from decentra.config.resolve import resolve
 from decentra.errors import InviteError
 from decentra.host.app import make_invites
 from decentra.host.invites import Invitees
@@ -12,7 +13,7 @@ from decentra.ids import RunId
 from decentra.protocol.auth.credentials import Token, sign_token
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair
-from decentra.protocol.run_state import RunState
+from decentra.protocol.modes import new_run_state
 from decentra.runs.cache import model_folder, peers_folder
 from decentra.runs.identity import identify
 from decentra.runs.peer_state import state_dir
@@ -60,7 +61,7 @@ def test_a_reader_takes_several_invites_only_of_one_run() -> None:
 
 def test_a_runs_folder_stands_for_the_invite_that_its_host_printed(tmp_path: Path) -> None:
     run, _ = scratch_run(tmp_path / "run", [])
-    state = RunState(run.manifest())
+    state = new_run_state(resolve(run.manifest()))
     printed = make_invites(run, Invitees(("anna", "ben")), state, (), ("example.org:7411",))
     make_invites(run, Invitees(), state, (), ("example.org:7411",))  # a restart without --invite
     invite, config = identify(str(run.root), PeerConfig(name="Ben"))

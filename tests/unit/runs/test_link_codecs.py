@@ -8,13 +8,13 @@ from typer.testing import CliRunner
 
 from decentra.cli.commands import app
 from decentra.config import CodecSpec, Manifest, merge_settings
+from decentra.config.resolve import MAX_DELTAS_PER_SAMPLE, resolve
 from decentra.config.sections import MAX_SENDERS
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.outer.encoding import get_delta_codec
 from decentra.devices import forecast
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import serialization
-from decentra.protocol.coordination.client_sampling import MAX_DELTAS_PER_SAMPLE, sample_size
 from decentra.protocol.messages import DeltaId, IncludedDelta, UpdateReport
 from decentra.runs.creating.initial_checkpoint import make_planning_manifest, with_fragment_ids
 from decentra.runs.creating.link_codecs import choose_codecs, describe_faster_host
@@ -61,7 +61,9 @@ def test_a_run_that_shrinks_returns_to_the_densest_deltas(tmp_path: Path) -> Non
     settings = {"dataset": DATASET, "rounds": {"up": "100kbit", "host_up": "1gbit"}}
     manifest = create_run(tmp_path, sharing=Sharing(num_peers=16), settings=settings, dry_run=True)
     fragment = describe_run(manifest)[1].fragments[0]
-    codecs = [get_delta_codec(fragment, manifest, num_trainers=count) for count in (7, 8)]
+    codecs = [
+        get_delta_codec(fragment, resolve(manifest).codecs, num_trainers=count) for count in (7, 8)
+    ]
     assert codecs == ["topk512", "topk128"]
 
 
@@ -100,7 +102,7 @@ def test_the_forecast_has_the_size_of_the_updates_that_are_sent() -> None:
 
 def test_senders_are_limited_by_the_hosts_cpu_and_download() -> None:
     def num_senders(**rounds: Any) -> int:
-        return sample_size(planned(4, rounds=rounds))
+        return resolve(planned(4, rounds=rounds)).pacing.sample_size
 
     assert num_senders(host_up="10mbit") < num_senders(host_up="1gbit")
     assert num_senders(up="50mbit", host_up="10gbit") < num_senders(host_up="10gbit")
@@ -112,7 +114,7 @@ def test_the_most_senders_fit_into_messages_and_entries() -> None:
     digest = fake_digest("any")
     fragments = {FragmentId(f"dense/{number}"): digest for number in range(256)}
     large = manifest.model_copy(update={"initial_checkpoint": fragments})
-    assert len(fragments) * sample_size(large) <= MAX_DELTAS_PER_SAMPLE
+    assert len(fragments) * resolve(large).pacing.sample_size <= MAX_DELTAS_PER_SAMPLE
 
     delta = IncludedDelta(PeerId("p" * 52), DeltaId("p" * 64, 10**9), 10**12, kept=1 / 3)
     deltas = (delta,) * MAX_SENDERS

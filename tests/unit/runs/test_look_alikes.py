@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from decentra.averaging.admin_commands import CommandHandler
+from decentra.averaging.admin_commands import AsyncCommandHandler
 from decentra.config import StopSpec
 from decentra.errors import Refused
 from decentra.ids import PeerId
@@ -29,7 +29,7 @@ def test_allow_does_not_exempt_a_look_alike():
     async def submit(command):
         coordinator.command(command, 0.0)
 
-    handler = CommandHandler(coordinator.state, submit, None, None)
+    handler = AsyncCommandHandler(coordinator.state, submit, None, None)
     with pytest.raises(Refused, match="Ian-2, Lan"):
         asyncio.run(handler.execute("allow", "Ian"))
     asyncio.run(handler.execute("allow", "ian-2"))

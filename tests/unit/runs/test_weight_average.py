@@ -5,7 +5,7 @@ from itertools import accumulate
 import torch
 
 from decentra.config import Manifest
-from decentra.config.stages import StageSpec
+from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import encode_packet
 from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import FragmentId
@@ -64,8 +64,8 @@ def test_longer_runs_average_more_rounds_up_to_a_limit() -> None:
 def test_weights_are_not_averaged_once_the_learning_rate_has_decayed() -> None:
     decaying = Manifest(name="run", sft={})
     constant = Manifest(name="run", sft={"lr_scheduler_type": "constant"})
-    with_decay = StageSpec.from_manifest(decaying)
+    with_decay = resolve(decaying).stages.first
     assert is_averaged(decaying, with_decay, progress=0.5)
     assert not is_averaged(decaying, with_decay, progress=1.0)
-    assert is_averaged(constant, StageSpec.from_manifest(constant), progress=1.0)
+    assert is_averaged(constant, resolve(constant).stages.first, progress=1.0)
     assert not is_averaged(constant, with_decay, progress=1.0), "as after a cooldown"

@@ -6,6 +6,7 @@ from itertools import pairwise
 import pytest
 
 from decentra.config import Manifest
+from decentra.config.resolve import resolve
 from decentra.protocol import results
 from decentra.storage.retention import make_retention
 from tests.sim.small_run import small_run
@@ -13,7 +14,7 @@ from tests.sim.small_run import small_run
 
 def histories(manifest: Manifest, num_rounds: int) -> Iterator[list[int]]:
     """Yields the kept rounds after each new checkpoint."""
-    retention = make_retention(manifest)
+    retention = make_retention(resolve(manifest))
     kept: list[int] = []
     for number in range(num_rounds):
         if retention.needs_checkpoint(number):
@@ -41,6 +42,10 @@ def test_an_adapter_keeps_a_round_near_any_early_one() -> None:
 def test_a_sync_run_keeps_every_round_that_can_become_its_result(epochs: int) -> None:
     manifest = small_run(mode="sync", stop={"epochs": epochs, "rounds": 80}).manifest
     *_, kept = histories(manifest, 160)
-    candidates = {number for number in range(81, 160) if results.is_validated(manifest, number)}
+    candidates = {
+        number
+        for number in range(81, 160)
+        if results.is_validated(resolve(manifest).slices, number)
+    }
     assert candidates <= set(kept)
-    assert candidates <= set(make_retention(manifest).rounds_to_keep([*kept, 159]))
+    assert candidates <= set(make_retention(resolve(manifest)).rounds_to_keep([*kept, 159]))

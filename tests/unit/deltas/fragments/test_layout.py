@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.config import Manifest, ModelSize, ModelSpec
+from decentra.config.resolve import resolve
 from decentra.deltas.fragments.layout import (
     MAX_ELEMENTS,
     MAX_FRAGMENTS,
@@ -161,7 +162,7 @@ def test_a_layout_survives_the_round_trip_through_its_blob() -> None:
     blob = pack_layout(shared, frozen)
     assert blob == pack_layout(reversed(shared), frozen)
 
-    layout = unpack_layout(blob, MANIFEST)
+    layout = unpack_layout(blob, resolve(MANIFEST))
     assert layout.frozen == (("c.weight", "3f80"),)
     unpacked = []
     for fragment in layout.fragments:
@@ -186,4 +187,4 @@ def test_a_layout_survives_the_round_trip_through_its_blob() -> None:
 )
 def test_a_malformed_blob_is_refused(blob: bytes) -> None:
     with pytest.raises(IntegrityError, match="layout"):
-        unpack_layout(blob, MANIFEST)
+        unpack_layout(blob, resolve(MANIFEST))

@@ -10,6 +10,7 @@ import torch
 
 import decentra
 from decentra.config import parse_settings
+from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.outer.clipping import compute_magnitude
 from decentra.deltas.outer.optimizers import BUILT_IN, ENTRY_POINT_GROUP, make_outer_optimizer
@@ -105,7 +106,7 @@ def test_the_example_adds_an_optimizer_from_outside(
     (installed / "entry_points.txt").write_text(f"[{ENTRY_POINT_GROUP}]\nmedian = {target}\n")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ConfigError, match="install its package"):
-        make_outer_optimizer(make_manifest(optimizer="median"))
+        make_outer_optimizer(resolve(make_manifest(optimizer="median")).aggregation)
 
     monkeypatch.syspath_prepend(example)
     deltas = {ANNA: delta(ANNA_N), BEN: delta(ANNA_N), "mallory": delta(1e3 * BEN_N)}

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from decentra.config import Manifest
+from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import build_layout
 from decentra.deltas.outer.clipping import WeightedDelta, compute_magnitude
@@ -114,7 +115,7 @@ def test_a_run_with_int2_does_not_move_embeddings_of_unseen_tokens(
     width: int, codec_name: str
 ) -> None:
     fragment = fragment_of({"embed.weight": (6, width)})
-    assert get_delta_codec(fragment, make_manifest("int2")) == codec_name
+    assert get_delta_codec(fragment, resolve(make_manifest("int2")).codecs) == codec_name
     delta_N = torch.zeros(6 * width)
     delta_N[:width] = 1.0
     unseen_rows = through_packet(fragment, delta_N, codec_name).dense()[width:]
@@ -123,7 +124,7 @@ def test_a_run_with_int2_does_not_move_embeddings_of_unseen_tokens(
 
 def test_a_run_with_int2_sends_an_adapter_in_two_bits() -> None:
     fragment = fragment_of({"q.lora_A.weight": (16, 576), "q.lora_B.weight": (576, 16)})
-    assert get_delta_codec(fragment, make_manifest("int2")) == "int2"
+    assert get_delta_codec(fragment, resolve(make_manifest("int2")).codecs) == "int2"
 
 
 @pytest.mark.parametrize("coarse", ["int2", "topk64"])
@@ -149,7 +150,7 @@ def test_experts_can_have_a_sparser_codec_than_the_dense_parameters() -> None:
     shapes = [("up.weight", (64, 64)), ("layers.0.mlp.experts.0.w", (64, 64))]
     codecs = []
     for fragment in build_layout(shapes).fragments:
-        codec = get_delta_codec(fragment, manifest)
+        codec = get_delta_codec(fragment, resolve(manifest).codecs)
         sent = WeightedDelta(through_packet(fragment, vector(64 * 64, seed=1), codec), (1,))
         update = unclipped_update(fragment, manifest, {ANNA: sent, BEN: sent})
         codecs.append((codec, decode_packet(update.packet, fragment).codec))

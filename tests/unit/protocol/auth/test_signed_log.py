@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 
+from decentra.config.resolve import resolve
 from decentra.errors import IntegrityError, LogForked
 from decentra.ids import FragmentId
 from decentra.protocol import log
@@ -23,7 +24,7 @@ RUN_KEY, FIRST_KEY, SECOND_KEY, MALLORY = (Keypair.from_seed(bytes([n]) * 32) fo
 
 
 def copy_of(entries: Sequence[bytes] = ()) -> SignedLog:
-    copy = SignedLog(RULES, TrustChain(RUN, RUN_KEY.public))
+    copy = SignedLog(resolve(RULES), TrustChain(RUN, RUN_KEY.public))
     copy.extend(entries)
     return copy
 
