@@ -10,6 +10,18 @@
 
 No other package imports hivemind. `p2p.hivemind_internals` lists every use of hivemind's private
 API, including the lazy import in this module.
+
+## NAT traversal
+
+The host requests a port from its router through UPnP (`host/forwarding.py`). One port is enough,
+because deltas and blobs can use the service's gRPC port. Without an open port, `decentra bootstrap`
+acts as a relay. Its libp2p daemon (p2pd) forwards the traffic, and machines behind NAT keep a
+reservation there (`gossip/p2p/reservations.py`). The service's TLS connection is tunnelled through
+a libp2p stream (`gossip/service_pipe.py`), so it remains end-to-end encrypted.
+
+Peers first try a direct connection. If that fails, they connect through the relay and ask the other
+side to dial back (`gossip/p2p/dialer.py`). An HTTP proxy is another kind of tunnel
+(`averaging/proxy_pipes.py`), which is tried shortly after the direct connection.
 """
 
 import importlib.util

@@ -1,9 +1,9 @@
-"""The sidecar: the networking process that runs next to a peer's training process (the trainer).
+"""The logic of the sidecar, the networking process next to a peer's training process (the trainer).
 
 The sidecar applies the updates in the run's log to its weights and sends its trainer's weight
 changes (deltas). On trusted peers, it also merges deltas into updates, which the host validates.
 
-`agent.Agent` builds the components and runs their tasks:
+`agent.Agent` builds the components, in the classes that `modes` lists, and runs their tasks:
 
 | component | modules |
 |---|---|
