@@ -87,6 +87,7 @@ class SidecarSession:
         end_reason: The reason why the run is ending. Once it is set, the loop can
             still evaluate, and the next `wait_for_step` finishes the session.
         ending: The `SidecarEnded` message that ended the session, or None while it is active.
+        on_sync_run: Called once, when the sidecar's first schedule shows that the run is sync.
         on_weights_discarded: Called when the losses measured so far become invalid.
         on_last_weights: Called by `finish` if the sidecar asks for the loss of the last weights.
         owes_evaluation: Set this if the loop will evaluate the last weights once `end_reason` is
@@ -113,6 +114,7 @@ class SidecarSession:
         self.stop: messages.StopCalled | None = None
         self.end_reason = ""
         self.ending: messages.SidecarEnded | None = None
+        self.on_sync_run: Callable[[], None] = lambda: None
         self.on_weights_discarded: Callable[[], None] = lambda: None
         self.on_last_weights: Callable[[], None] | None = None
         self.owes_evaluation = False
@@ -328,6 +330,8 @@ class SidecarSession:
             case ShardGrant() if self.cursor is not None:
                 self.cursor.on_grant(event)
             case TrainerSchedule():
+                if self.schedule.budget_epochs is None and event.budget_epochs is not None:
+                    self.on_sync_run()
                 self.schedule = event
                 self.end_reason = self.end_reason or event.end_reason
                 if not conversation.is_training and event.budget_epochs is not None:

@@ -193,6 +193,7 @@ class Swarm:
         self._evaluations = HeldOutLosses(self._session, self._metrics, self._plan.wait_for_slice)
         self._hooks = ExitStack()
         self._is_private = is_private
+        self._session.on_sync_run = self._use_sync_classes
         # Opacus samples each batch anew, and its samples must stay secret, so it has no order.
         needs_order = not is_private and "any_order" not in allowed
         self._checks = LoopChecks(
@@ -407,7 +408,6 @@ class Swarm:
         try:
             with activity.step("waiting for the run's weights and its peers"):
                 self._session.begin()
-                self._choose_mode()
                 has_joined = self._session.ending is None and self._session.stop is None
                 if not self.is_over:  # a peer may rejoin only to report its final validation loss
                     self._plan.wait_for_step()
@@ -612,12 +612,11 @@ class Swarm:
 
     # Internals.
 
-    def _choose_mode(self) -> None:
-        """Installs the classes of a sync run. The components start with those of an async one."""
+    def _use_sync_classes(self) -> None:
+        """Replaces the classes of an async run, with which the components start."""
         session = self._session
-        if session.is_sync:
-            self._feeder.mode = SyncDataMode(session, self._plan, self._checks, self._is_private)
-            self._evaluations.mode = SyncEvaluation(session)
+        self._feeder.mode = SyncDataMode(session, self._plan, self._checks, self._is_private)
+        self._evaluations.mode = SyncEvaluation(session)
 
     def _register_hooks(self) -> None:
         model = self._model.model
