@@ -23,6 +23,7 @@ from filelock import FileLock, Timeout
 from transformers import TrainerCallback
 
 from decentra.config import Manifest, PeerConfig, Settings, merge_settings
+from decentra.config.resolve import resolve
 from decentra.data.report import RowReport
 from decentra.errors import ConfigError, IntegrityError, TrainingError
 from decentra.hub import sanitiser
@@ -295,7 +296,8 @@ class _Epochs(TrainerCallback):
         checkpoints = self._checkpoints
         checkpoints.num_steps += 1
         epoch, steps_into_epoch = divmod(checkpoints.num_steps, self._steps_per_epoch)
-        is_validated = not steps_into_epoch and results.is_validated(self._trainer.manifest, epoch)
+        rules = resolve(self._trainer.manifest).slices
+        is_validated = not steps_into_epoch and results.is_validated(rules, epoch)
         if is_validated:
             checkpoints.save(epoch)
             self._validate(epoch)

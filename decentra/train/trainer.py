@@ -5,7 +5,7 @@ peers and reported by the host. This leads to three differences: the data is an 
 starts at the peer's current position, the learning rate follows the run's progress, and training
 stops when the run ends.
 
-A row is one training example. ARCHITECTURE.md lists the order of a step.
+A row is one training example. The package's docstring lists the order of a step.
 """
 
 import math

@@ -91,8 +91,8 @@ def pull(
     round_number = _parse_round(round_text)
     configure_plain_logging(verbose)
     with activity.step(activity.LOADING_LIBRARIES):
-        from decentra.protocol.removal import Removal
         from decentra.runs.exporting import export
+        from decentra.runs.removal import Removal
         from decentra.runtime.event_loop import run_once
 
     invite_or_folder = _parse_source(source)
