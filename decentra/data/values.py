@@ -2,7 +2,8 @@
 
 import json
 import math
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -13,6 +14,7 @@ MEDIA_REASON = "images or audio; only text is supported"
 # may or may not have been in the original data. The readers represent it by this string, which
 # starts with a Unicode noncharacter and survives being passed on as JSON.
 NULL_OR_ABSENT = "\ufdd0null"
+_JSON_START = re.compile(r"\s*[\[{]")
 
 
 class StrictDecoder(json.JSONDecoder):
@@ -79,6 +81,23 @@ def parse_json(value: Any, name: str, expected: type) -> Any:
     if not isinstance(value, expected):
         raise UnusableRow(f"{name} is not a JSON {'list' if expected is list else 'object'}")
     return value
+
+
+def parse_if_json(value: Any) -> Any:
+    """Decodes a cell that has a list or an object as JSON text. Other values are unchanged."""
+    if isinstance(value, str) and _JSON_START.match(value):
+        with suppress(ValueError):
+            return json.loads(value)
+    return value
+
+
+def iter_leaves(value: Any) -> Iterator[Any]:
+    """Yields the values in nested lists and objects that are neither, in order."""
+    if isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from iter_leaves(item)
+    else:
+        yield value
 
 
 def to_text(value: Any) -> str:

@@ -21,7 +21,7 @@ lazy from tokenizers import Encoding
 
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.data.chats import ChatMessage
-from decentra.data.message_schemas import is_excluded
+from decentra.data.chats.schemas import is_excluded
 from decentra.data.normalize import DataRow
 from decentra.data.skipping import RejectedRow, UnusableRow, suggest_ignoring
 from decentra.errors import ConfigError

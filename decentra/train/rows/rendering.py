@@ -31,7 +31,7 @@ from itertools import accumulate, chain, pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from decentra.data.chats import ChatMessage, find_template_keys
-from decentra.data.message_schemas import REASONING_KEYS, is_excluded
+from decentra.data.chats.schemas import REASONING_KEYS, is_excluded
 from decentra.data.skipping import ExcludedRow, RejectedRow, UnusableRow, describe_unknown_keys
 from decentra.models.hf.tokenizer import MAX_ADDED_LENGTH, Chat, check_growth
 from decentra.runtime.devices import is_out_of_memory

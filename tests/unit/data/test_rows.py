@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.config import ColumnMap
-from decentra.data.chats import CONVERTED_KEYS
+from decentra.data.chats.schemas import CONVERTED_KEYS
 from decentra.data.normalize import KNOWN_COLUMNS, normalize_row
 from decentra.data.readers import PASSAGE_CHARACTERS
 from decentra.data.report import RowReport

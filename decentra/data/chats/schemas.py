@@ -1,12 +1,14 @@
-"""The message formats that decentra reads, as typed schemas. No I/O.
+"""The objects that a chat consists of, as typed schemas, and the names of their keys. No I/O.
 
-Together they cover the formats of OpenAI, Anthropic, Gemini, Bedrock, ShareGPT and ms-swift. Each
-field lists the keys under which those formats store it. A key that has a value and is neither a
+Exports freely combine the names that different vendors use for a key, so each field lists all of
+them. Differences in structure are the job of `vendors`. A key that has a value and is neither a
 field nor `is_metadata` is reported by `Schema.unknown_keys`, and is never dropped silently.
 """
 
 import re
+import unicodedata
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, ClassVar, Self
 
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
@@ -14,13 +16,42 @@ from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 from decentra.data.skipping import UnusableRow
 from decentra.data.values import filled
 
+ChatMessage = dict[str, Any]
+
+ROLE_ALIASES = frozendict(
+    human="user",
+    gpt="assistant",
+    chatgpt="assistant",
+    model="assistant",
+    bot="assistant",
+    ai="assistant",
+    developer="system",
+    observation="tool",
+    function="tool",
+    function_response="tool",
+    tool_response="tool",
+)
+CALL_ROLES = ("function_call", "tool_call")  # Messages with these roles contain a JSON tool call.
+KNOWN_ROLES = {*ROLE_ALIASES, *ROLE_ALIASES.values(), *CALL_ROLES}
+
+ROLE_KEYS = ("role", "from")
 CONTENT_KEYS = ("content", "value", "parts")
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
 TEXT_KEYS = ("text", "value", "content")
 CALL_KEYS = ("tool_calls", "function_call")
-# For each flag, the value that excludes a turn from the loss. The flags are those of OpenAI,
+CONVERTED_KEYS = frozenset((*ROLE_KEYS, *CONTENT_KEYS, *REASONING_KEYS, *CALL_KEYS))
+# Factors of a turn's loss, as in LLaMA-Factory and ms-swift. Only 0 and 1 are supported.
+LOSS_FACTORS = ("loss_weight", "loss_scale", "loss_mask", "step_loss_mask")
+# For each flag, the value that excludes a turn from the loss. The first are those of OpenAI,
 # ms-swift, axolotl (two) and torchtune.
-EXCLUDING_FLAGS = frozendict(weight=False, loss=False, train=False, training=False, masked=True)
+EXCLUDING_FLAGS = frozendict(
+    dict.fromkeys(LOSS_FACTORS, False),
+    weight=False,
+    loss=False,
+    train=False,
+    training=False,
+    masked=True,
+)
 
 # These keys identify a message or describe how it was sent, and say nothing about what to learn.
 _METADATA = frozenset(
@@ -50,6 +81,13 @@ _UNSUPPORTED = re.compile(
     r"redactedthinking|refusal|(guard|citations)content|"
     r"(server|mcp|web.+|.*codeexecution)tool(use|result)"
 )
+
+
+@lru_cache(maxsize=64)
+def clean_role(role: str) -> str:
+    """Returns a role in lower case. A known role also loses surrounding spaces and punctuation."""
+    word = "_".join(re.findall(r"[^\W_]+", unicodedata.normalize("NFKC", role).lower()))
+    return word if word in KNOWN_ROLES else role.lower()
 
 
 def is_metadata(key: str, value: Any) -> bool:
@@ -109,7 +147,7 @@ class Message(Schema):
 
     PROBLEM = "a message without a role; expected an object with role and content"
 
-    role: str = _under("role", "from")
+    role: str = _under(*ROLE_KEYS)
     content: Any = _under(*CONTENT_KEYS, default=None)
     reasoning: Any = _under(*REASONING_KEYS, default=None)
     calls: Any = _under(*CALL_KEYS, default=None)
