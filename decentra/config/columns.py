@@ -55,8 +55,8 @@ class ColumnMap(FrozenConfig):
         (),
         max_length=MAX_IGNORED_KEYS,
         exclude_if=lambda keys: not keys,
-        description="keys of messages that may have no effect, and untrained tokens that answers "
-        "may contain; * stands for all",
+        description="columns and keys of messages that may have no effect, and untrained tokens "
+        "that answers may contain; * stands for all keys and tokens",
     )
     nulls: Literal["keep", "drop"] | None = Field(
         None,
@@ -104,6 +104,12 @@ class ColumnMap(FrozenConfig):
     def has_options(self) -> bool:
         """Whether anything but roles is set."""
         return self.without_roles() != ColumnMap()
+
+    def format_options(self) -> list[str]:
+        """Returns the options that are set, each as `--columns` takes it."""
+        options = self.model_dump(include={"nulls", "bad_rows"})
+        ignored = [f"ignore={key}" for key in self.ignore]
+        return [*ignored, *(f"{name}={value}" for name, value in options.items())]
 
     def without_roles(self) -> ColumnMap:
         """Returns a map with only the options."""

@@ -25,6 +25,7 @@ from decentra.config.sections import FrozenConfig
 from decentra.ids import compute_digest
 
 MAX_FILES = 4096
+MAX_COLUMNS = 32
 MAX_FILE_BYTES = 1 << 40
 MAX_FILE_ROWS = 1 << 36
 MAX_HELD_OUT_ROWS = 64
@@ -134,7 +135,7 @@ class DatasetSpec(FrozenConfig):
     )
     config: _Name | None = Field(None, description="dataset configuration that contains the files")
     split: _Name | None = Field(None, description="dataset split that contains the files")
-    columns: tuple[ColumnName, ...] = Field(min_length=1, max_length=32)
+    columns: tuple[ColumnName, ...] = Field(min_length=1, max_length=MAX_COLUMNS)
     column_map: ColumnMap | None = Field(None, description="column roles, as set by --columns")
     seed: int = Field(0, ge=0, lt=NUM_SEEDS, description="seed for the row order; default: random")
     is_shuffled: bool = Field(

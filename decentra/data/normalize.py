@@ -2,7 +2,8 @@
 
 The supported inputs are chats, Alpaca instructions, prompt-completion rows, plain text and
 preference pairs. For a preference pair, only the chosen answer is kept. For other layouts, the user
-assigns a role, such as prompt or answer, to each column with `--columns`.
+assigns a role, such as prompt or answer, to each column with `--columns`. In both cases, `context`
+decides about the remaining columns.
 
 A row is skipped if a feedback column, such as `thumbs_up`, rates its answer as bad. This module
 performs no I/O or tokenization.
@@ -16,14 +17,16 @@ from typing import Any, Literal
 
 from decentra.config import ColumnMap
 from decentra.config.columns import ALL_KEYS, get_roles
-from decentra.data import nulls, preferences
+from decentra.data import context, nulls, preferences
 from decentra.data.chats import (
     KNOWN_ROLES,
     UNCONVERTED,
     ChatMessage,
     cell_to_text,
+    find_template_keys,
     is_chat,
     normalize_chat,
+    normalize_history,
     normalize_tools,
     parse_if_chat,
     to_messages,
@@ -31,7 +34,6 @@ from decentra.data.chats import (
 from decentra.data.credentials import API_TOKEN, describe_credential, find_credential
 from decentra.data.skipping import ExcludedRow, UnusableRow, describe_unknown_keys
 from decentra.data.values import (
-    MEDIA_REASON,
     NULL_OR_ABSENT,
     filled,
     is_empty,
@@ -45,7 +47,6 @@ EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction 
 MAX_ROW_CHARACTERS = 16_000_000  # Tokenizing a row takes over 100 bytes per character.
 TOO_LONG = f"longer than the limit of {MAX_ROW_CHARACTERS:,} characters"
 
-_MEDIA_COLUMN = re.compile(r"(image|img|video|audio)(_?(path|file))?s?", re.IGNORECASE)
 _CHAT_COLUMNS = ("messages", "conversations", "contents")  # Used by OpenAI, ShareGPT and Gemini.
 _SYSTEM_COLUMNS = ("system", "system_prompt", "systemInstruction", "system_instruction")
 _QUESTION_COLUMNS = ("prompt", "instruction", "question", "query")
@@ -89,7 +90,8 @@ class DataRow:
         starts_document: False if the row continues the previous row, like a passage of a book.
         ends_document: False if the document continues in the next row.
         is_failure: Whether the row is skipped for a fault, rather than on purpose.
-        withheld_values: The values of a skipped row that keeps its place in the split.
+        split_values: The values that determine the row's place in the validation split, if they
+            are not `values`. They lack its `context`, and a skipped row may have them too.
         ignore: The keys and tokens that are exempt from checks, from `--columns ignore`.
     """
 
@@ -100,7 +102,7 @@ class DataRow:
     starts_document: bool = True
     ends_document: bool = True
     is_failure: bool = False
-    withheld_values: dict[str, Any] = field(default_factory=dict, repr=False)
+    split_values: dict[str, Any] = field(default_factory=dict, repr=False)
     ignore: Sequence[str] = ()
 
     def ignores(self, name: str) -> bool:
@@ -204,26 +206,51 @@ def normalize_row(
         columns: The column roles and options. By default, the roles follow from the names.
         non_votes: The columns that must not be treated as binary ratings (`find_non_votes`).
     """
+    return read_row(raw, origin, columns, non_votes)[0]
+
+
+def read_row(
+    raw: Any, origin: str, columns: ColumnMap | None, non_votes: Collection[str]
+) -> tuple[DataRow, dict[str, Any]]:
+    """Returns the result of `normalize_row`, and the filled cells that it has not used."""
     if isinstance(raw, LossyRow):
-        return _withhold(normalize_row(raw.raw, origin, columns, non_votes), raw.reason)
+        row, unused = read_row(raw.raw, origin, columns, non_votes)
+        return _withhold(row, raw.reason), unused
+    unused = {}
     try:
-        values, notes, unknown_keys = _convert(raw, get_roles(columns), non_votes)
+        row = _read_roles(raw, unused, origin, columns, non_votes)
+        row = _read_context(row, unused, columns)
+    except RecursionError:
+        reason = "lists or objects are nested too deeply"
+        return DataRow(origin, skip_reason=reason, is_failure=True), {}
+    if row.values and unused:
+        row.notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")
+    return row, unused
+
+
+def _read_roles(
+    raw: Any,
+    unused: dict[str, Any],
+    origin: str,
+    columns: ColumnMap | None,
+    non_votes: Collection[str] = (),
+) -> DataRow:
+    """Converts and checks the columns that have a role, and stores the other cells in `unused`."""
+    try:
+        values, notes, unknown_keys = _convert(raw, unused, get_roles(columns), non_votes)
         as_json = json.dumps(values, ensure_ascii=False, default=str)
         if NULL_OR_ABSENT in as_json:
             nulls.restore_required_arguments(_get_messages(values), values.get("tools", []))
             values = without_absent(values)
             choice = columns and columns.nulls
             if choice != "keep" and nulls.has_undecided(values) and raw != without_absent(raw):
-                row = normalize_row(without_absent(raw), origin, columns, non_votes)
+                row = _read_roles(without_absent(raw), {}, origin, columns, non_votes)
                 return row if choice == "drop" else _withhold(row, nulls.AMBIGUOUS_NULL)
             as_json = json.dumps(nulls.keep_nulls(values), ensure_ascii=False, default=str)
         if len(as_json) > MAX_ROW_CHARACTERS:
             raise UnusableRow(TOO_LONG)
     except UnusableRow as error:
         return DataRow(origin, skip_reason=str(error), is_failure=error.is_failure)
-    except RecursionError:
-        reason = "lists or objects are nested too deeply"
-        return DataRow(origin, skip_reason=reason, is_failure=True)
 
     encodable = as_json.encode(errors="replace").decode()
     if encodable != as_json:
@@ -231,25 +258,67 @@ def normalize_row(
     ignore = columns.ignore if columns else ()
     row = DataRow(origin, json.loads(encodable), notes=notes, ignore=ignore)
     if credential := find_credential(values):
+        # A change to which rows count would move others across the split.
         withheld = row.values if credential == API_TOKEN else {}
         reason = describe_credential(credential)
-        return DataRow(origin, skip_reason=reason, withheld_values=withheld)
+        return DataRow(origin, skip_reason=reason, split_values=withheld)
     if unknown_keys := [key for key in unknown_keys if not row.ignores(key)]:
         return _withhold(row, describe_unknown_keys(unknown_keys))
     return row
 
 
-def _withhold(row: DataRow, reason: str) -> DataRow:
-    """Returns a row that has failed a check, and keeps its place in the split (`RejectedRow`)."""
-    values = row.values or row.withheld_values
-    return replace(row, values={}, skip_reason=reason, is_failure=True, withheld_values=values)
+def _read_context(row: DataRow, unused: dict[str, Any], columns: ColumnMap | None) -> DataRow:
+    """Adds the context among the `unused` cells to a row, or else skips the row."""
+    ignore = columns.ignore if columns else ()
+    is_document = "text" in (row.values or row.split_values)
+    cells = [(name, unused[name]) for name in unused]
+    for message in _get_messages(row.values):
+        if len(message) > 2:
+            cells += [(key, message[key]) for key in find_template_keys(message)]
+    kinds = {
+        name: kind
+        for name, cell in cells
+        if (kind := context.find_context_kind(name, cell, is_document=is_document))
+        and find_column(ignore, name) is None
+    }
+    if media := [name for name in kinds if kinds[name] == "media"]:
+        skipped = _withhold(row, context.describe_media(media[0]), is_failure=False)
+        # A change to which rows count would move others across the split, and these never have.
+        is_main = any(
+            name in unused and context.MAIN_MEDIA_COLUMN.fullmatch(name) for name in media
+        )
+        return replace(skipped, split_values={}) if is_main and not get_roles(columns) else skipped
+    if not row.values:
+        return row
+
+    values = row.values
+    for name in [name for name in unused if name in kinds]:
+        try:
+            extended = context.add_context(values, name, unused[name], kinds[name])
+        except UnusableRow as error:
+            return _withhold(row, str(error), is_failure=error.is_failure)
+        if extended is not values:
+            values = extended
+            del unused[name]
+    if values is row.values:
+        return row
+    if not (row.is_chat or get_roles(columns)) and (system := _pop(unused, *_SYSTEM_COLUMNS)):
+        values["system"] = system
+    extended_row = _read_roles(values, {}, row.origin, columns and columns.without_roles())
+    return replace(extended_row, notes=row.notes, split_values=row.values)
+
+
+def _withhold(row: DataRow, reason: str, *, is_failure: bool = True) -> DataRow:
+    """Returns a row that is skipped, and keeps its place in the split (`RejectedRow`)."""
+    values = row.split_values or row.values
+    return replace(row, values={}, skip_reason=reason, is_failure=is_failure, split_values=values)
 
 
 def _convert(
-    raw: Any, columns: ColumnMap | None, non_votes: Collection[str]
+    raw: Any, unused: dict[str, Any], columns: ColumnMap | None, non_votes: Collection[str]
 ) -> tuple[dict[str, Any], list[str], list[str]]:
     """Returns a row's values, its notes, and the keys of parts and calls that are not converted."""
-    unused = _filled_cells(raw, columns)
+    unused |= _filled_cells(raw, columns)
     if columns is None:
         values, notes = _convert_known(unused, list(raw))
     else:
@@ -260,8 +329,6 @@ def _convert(
     is_classification = columns is not None and CLASS_COLUMN.search(columns.answer or "")
     if "text" not in values and not is_classification:
         notes += _check_feedback(values, unused, non_votes)
-    if unused:
-        notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")
     if unknown_roles := {message["role"] for message in messages} - KNOWN_ROLES:
         notes.append(f"unknown roles, not trained on: {', '.join(sorted(unknown_roles)):.500}")
     return values, notes, list(unknown_keys)
@@ -337,8 +404,6 @@ def _convert_known(raw: dict[str, Any], names: list[str]) -> tuple[dict[str, Any
 
     Like all `_pop*` functions, this function removes the columns that it uses from `raw`.
     """
-    if any(map(_MEDIA_COLUMN.fullmatch, raw)):
-        raise ExcludedRow(MEDIA_REASON)
     pair = preferences.find_pair(names)
     other_format = find_format([name for name in names if name not in (pair or ())])
     if pair is not None:
@@ -522,13 +587,7 @@ def _convert_alpaca(raw: dict[str, Any]) -> list[ChatMessage]:
 
 
 def _extract_history(raw: dict[str, Any]) -> list[ChatMessage]:
-    messages = []
-    for pair in parse_json(raw.pop("history", []), "'history'", list):
-        if not isinstance(pair, list) or len(pair) != 2:
-            raise UnusableRow("a history that is not a list of question-answer pairs")
-        messages.append({"role": "user", "content": cell_to_text(pair[0])})
-        messages.append({"role": "assistant", "content": cell_to_text(pair[1])})
-    return messages
+    return normalize_history(raw.pop("history", []), "history")
 
 
 def _build_chat(raw: dict[str, Any], **turns: list[ChatMessage]) -> dict[str, Any]:

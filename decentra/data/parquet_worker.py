@@ -10,7 +10,6 @@ Long documents are split into chunks (`StoredPiece`) and may span several blocks
 """
 
 import codecs
-import json
 import os
 import sys
 import threading
@@ -33,6 +32,7 @@ from decentra.config.dataset import CONVERTED_BRANCH, CONVERTED_FILE, is_folder_
 from decentra.data.credentials import describe_credential, find_credential_in_passages
 from decentra.data.readers import decode_table
 from decentra.data.remote_file import GoneFromHub, RemoteFile, describe_server, is_hub_url
+from decentra.data.values import dump_row
 from decentra.errors import DataError
 from decentra.runtime.outages import Retrier
 
@@ -141,7 +141,7 @@ def _find_skip_reason(document: memoryview) -> str | None:
 
 def _chat_piece(table: Any) -> StoredPiece:
     (row,) = decode_table(table)
-    text = json.dumps(row, default=str, ensure_ascii=False)
+    text = dump_row(row)
     if len(text) > MAX_ROW_CHARS:
         return StoredPiece(skip_reason=f"longer than {MAX_ROW_CHARS} characters")
     return StoredPiece(content=text.encode(errors="backslashreplace").decode())

@@ -9,7 +9,6 @@ The rows are divided into shards, which are assigned to peers. A run can have se
 (training phases), and each stage can use a different dataset.
 """
 
-import json
 import os
 import select
 import subprocess
@@ -35,6 +34,7 @@ from decentra.data.parquet_worker import (
     StoredPiece,
     WorkerSetup,
 )
+from decentra.data.values import load_row
 from decentra.errors import ConfigError, DataError, without_escapes
 from decentra.runtime import activity
 
@@ -324,7 +324,7 @@ class DatasetReader:
         if piece.skip_reason is not None:
             return DataRow(origin, skip_reason=piece.skip_reason, starts_document=is_first)
         if not dataset.is_plain_text:
-            return normalize_row(json.loads(piece.content), origin, self._columns)
+            return normalize_row(load_row(piece.content), origin, self._columns)
         if is_first and is_last:
             return normalize_row({dataset.columns[0]: piece.content}, origin, self._columns)
         values = {"text": piece.content}

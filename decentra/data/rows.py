@@ -15,11 +15,11 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice, pairwise
 from pathlib import Path
-from typing import Any
 
 from decentra.config import ColumnMap
 from decentra.config.columns import get_roles, skips_bad_rows
-from decentra.data.columns import check_columns, has_prompt_and_answer, is_unrelated
+from decentra.data.advice import has_prompt_and_answer
+from decentra.data.columns import check_columns, collect_cells, is_unrelated
 from decentra.data.credentials import describe_credential, find_credential_in_passages
 from decentra.data.file_types import (
     CODE_SUFFIXES,
@@ -321,9 +321,7 @@ def _read_source(
     sample = list(islice(raw_rows, NUM_SAMPLE_ROWS))
     parsed = (raw.raw if isinstance(raw, LossyRow) else raw for _, raw in sample)
     objects = [raw for raw in parsed if isinstance(raw, dict)]
-    cells: dict[str, Any] = {}
-    for raw in objects:
-        cells |= {name: value for name, value in raw.items() if not cells.get(name)}
+    cells = collect_cells(objects)
     if not cells:
         reasons = (
             f"{location}: {normalize_row(raw, location).skip_reason}" for location, raw in sample
@@ -336,7 +334,7 @@ def _read_source(
             report.notes, "--columns is ignored for a file without those columns", str(path)
         )
         columns = roles.without_roles()
-    check_columns(str(path), cells, columns, needs_text=needs_text)
+    check_columns(str(path), objects, columns, needs_text=needs_text)
     non_votes = find_non_votes(objects, columns)
     for location, raw in chain(sample, raw_rows):
         row = normalize_row(raw, f"{path}, {location}", columns, non_votes)

@@ -1,9 +1,14 @@
 """The exceptions with which a row is left out of training. Each message gives a short reason."""
 
+import re
 from collections.abc import Iterable
 from shlex import quote
 
 MAX_NAMES_CHARACTERS = 300
+# A key with such a name says whether to learn a message, or is something that it depends on.
+_MEANINGFUL_KEY = re.compile(
+    r"loss|weight|mask|train|status|_reason$|tool|function|call|history", re.IGNORECASE
+)
 
 
 class UnusableRow(Exception):
@@ -34,6 +39,12 @@ class RejectedRow(UnusableRow):
     keeps_place = True
 
 
+class UnansweredRow(ExcludedRow):
+    """A row has no complete answer to train on. Like a `RejectedRow`, it keeps its place."""
+
+    keeps_place = True
+
+
 def suggest_ignoring(names: Iterable[str]) -> str:
     """Returns the option that accepts rows despite these keys or tokens."""
     option = ",".join(f"ignore={name}" for name in names)
@@ -44,7 +55,10 @@ def describe_unknown_keys(keys: Iterable[str]) -> str:
     """Returns the reason for rejecting a row whose keys would have no effect."""
     names = sorted(keys)
     listed = ", ".join(map(repr, names))[:MAX_NAMES_CHARACTERS]
+    remedy = f"if they do not matter, pass {suggest_ignoring(names)}"
+    if any(map(_MEANINGFUL_KEY.search, names)):
+        remedy = "they may change what the model should learn, so convert or remove these rows"
     return (
         f"a message has keys that are neither understood nor used by the chat template: {listed}; "
-        f"if they do not matter, pass {suggest_ignoring(names)}"
+        f"{remedy}"
     )

@@ -10,10 +10,13 @@ from typing import Any
 from decentra.data.skipping import ExcludedRow, UnusableRow
 
 MEDIA_REASON = "images or audio; only text is supported"
+MAX_DIGEST_BYTES = 64  # A binary cell up to this length is an ID or a hash, not media.
 # Arrow pads each object with the keys of all other objects in its column, so a null in an object
 # may or may not have been in the original data. The readers represent it by this string, which
 # starts with a Unicode noncharacter and survives being passed on as JSON.
 NULL_OR_ABSENT = "\ufdd0null"
+# Binary data is never trained on, so only its length is passed on as JSON, after this prefix.
+_BINARY = "\ufdd0binary"
 _JSON_START = re.compile(r"\s*[\[{]")
 
 
@@ -115,6 +118,26 @@ def to_text(value: Any) -> str:
     if value is None:
         raise UnusableRow("a null in a list; expected text")
     return str(value)
+
+
+def dump_row(row: dict[str, Any]) -> str:
+    """Returns a raw row as JSON for `load_row`. Dates and other scalars become text."""
+
+    def convert(value: Any) -> str:
+        return f"{_BINARY}{len(value)}" if isinstance(value, bytes) else str(value)
+
+    return json.dumps(row, default=convert, ensure_ascii=False)
+
+
+def load_row(text: str) -> Any:
+    """Reverses `dump_row`, except that binary data is replaced by a few zeros."""
+
+    def restore(value: str) -> Any:
+        match = re.fullmatch(f"{_BINARY}([0-9]{{1,20}})", value)
+        return bytes(min(int(match[1]), MAX_DIGEST_BYTES + 1)) if match else value
+
+    row = json.loads(text)
+    return map_strings(restore, row) if _BINARY in text else row
 
 
 def without_absent(value: Any) -> Any:

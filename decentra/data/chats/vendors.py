@@ -203,7 +203,7 @@ class LlamaFactory(Converter):
         return None if has_own_name else next((key for key in TEXT_KEYS if key in entries), None)
 
 
-_CONVERTERS = (ResponsesApi, LangChain, ShareGpt, ChatGpt, Gemini, Bedrock, AiSdk, LlamaFactory)
+_CONVERTERS = (ResponsesApi, LangChain, ShareGpt, ChatGpt, Bedrock, Gemini, AiSdk, LlamaFactory)
 
 
 def convert_message(raw: Any) -> list[ChatMessage]:

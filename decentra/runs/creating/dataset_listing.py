@@ -20,23 +20,22 @@ lazy from pyarrow.parquet import ParquetFile
 
 from decentra.config import ColumnMap, DatasetSpec, parse_config
 from decentra.config.columns import get_roles
-from decentra.config.dataset import MAX_FILES, is_plain_text, quote_path
+from decentra.config.dataset import MAX_COLUMNS, MAX_FILES, is_plain_text, quote_path
 from decentra.data import preferences
-from decentra.data.columns import check_columns
-from decentra.data.normalize import (
-    KNOWN_COLUMNS,
-    PAIR_PROMPT_COLUMNS,
-    find_column,
-    find_format,
-    find_non_votes,
-)
+from decentra.data.normalize import find_non_votes
 from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES, PIECE_BYTES, check_text_type
 from decentra.data.public import hub_folder_url
-from decentra.data.readers import decode_table
+from decentra.data.public_columns import (
+    FileColumns,
+    choose_columns,
+    find_feedback_columns,
+    read_sample,
+)
+from decentra.data.readers.arrow import PARQUET_BUFFER_BYTES
 from decentra.data.remote_file import RemoteFile, describe_server
 from decentra.data.report import MAX_PRINTED_FILES, Tally, add_to_tally
-from decentra.data.rows import NUM_SAMPLE_ROWS
 from decentra.data.splits import count_held_out_rows, mentions_evaluation
+from decentra.data.values import MEDIA_REASON
 from decentra.errors import ConfigError, DataError, without_escapes
 from decentra.runs.creating.dataset_hub import list_hub
 from decentra.runs.creating.dataset_index import list_urls
@@ -80,6 +79,8 @@ class _Footer:
     """Metadata read from the footer of one Parquet file.
 
     Attributes:
+        columns: The columns that peers download.
+        sample: The first rows of the dataset.
         piece_rows: The number of rows in the largest download unit. A unit is a row group, or the
             whole file if the server does not support range requests.
         decoded_bytes: The uncompressed size of `columns` in bytes.
@@ -88,9 +89,10 @@ class _Footer:
     name: str
     num_bytes: int
     num_rows: int
-    columns: tuple[str, ...]
+    all_columns: list[str]
+    columns: FileColumns
     column_map: ColumnMap | None
-    unused_columns: set[str]
+    sample: Sequence[dict[str, Any]]
     piece_rows: int
     decoded_bytes: int
 
@@ -122,7 +124,7 @@ def list_dataset(
     Raises:
         ConfigError: If the dataset does not exist, or peers could not train on it.
     """
-    if needs_text and columns is not None and columns.text is None:
+    if needs_text and (roles := get_roles(columns)) and roles.text is None:
         raise ConfigError(
             "--columns: training from scratch requires plain text; expected text=COLUMN"
         )
@@ -157,12 +159,14 @@ def list_dataset(
             "--dataset: peers also train on files whose names suggest a test split: "
             f"{Tally(len(suspicious), suspicious).describe(MAX_PRINTED_FILES)}"
         )
-    non_votes = _read_non_votes(listing, footers[0])
+    non_votes = _find_non_votes(footers[0])
     for name in sorted(non_votes):
         for warning in preferences.describe_ignored_feedback(name):
             activity.print_line(f"--dataset: {warning}")
-    unused_columns = sorted(non_votes.union(*(footer.unused_columns for footer in footers)))
-    if unused_columns:
+    required = [name for name in footers[0].columns.required if name not in non_votes]
+    used_columns = sorted([*required, *_choose_context(footers)])
+    all_columns = {name for footer in footers for name in footer.all_columns}
+    if unused_columns := sorted(all_columns.difference(used_columns)):
         activity.print_line(f"--dataset: unused columns: {', '.join(unused_columns)!r:.500}")
     if not _fits_memory(footers):
         activity.print_line(
@@ -182,7 +186,7 @@ def list_dataset(
         "source": listing.source,
         "config": listing.config,
         "split": listing.split,
-        "columns": [name for name in footers[0].columns if name not in non_votes],
+        "columns": used_columns,
         "column_map": footers[0].column_map,
         "is_shuffled": _fits_memory(footers),
         "num_held_out_rows": num_held_out_rows,
@@ -232,9 +236,10 @@ def _read_footers(
     # Reading the first file anonymously shows that peers can read the dataset. The user's token
     # then raises the Hub's rate limit for the other files.
     all_footers = [read(listing.names[0], with_token=False)]
+    read_other = partial(read, with_token=listing.is_hub_name, sample=all_footers[0].sample or None)
     pool = ThreadPoolExecutor(NUM_DOWNLOADS)
     try:
-        for footer in pool.map(partial(read, with_token=listing.is_hub_name), listing.names[1:]):
+        for footer in pool.map(read_other, listing.names[1:]):
             all_footers.append(footer)
             activity.set_progress(f"{len(all_footers):,} of {len(listing.names):,} files")
     except BaseException:
@@ -247,11 +252,12 @@ def _read_footers(
         _print_unread({"no rows": Tally(len(empty_names), empty_names)})
     if not footers:
         raise DataError(f"--dataset {listing.source}: the files contain no rows")
+    required = footers[0].columns.required
     for footer in footers:
-        if footer.columns != footers[0].columns:
+        if footer.columns.required != required:
             raise DataError(
-                f"--dataset: {footers[0].name} has columns {', '.join(footers[0].columns)}, "
-                f"but {footer.name} has {', '.join(footer.columns)}; "
+                f"--dataset: {footers[0].name} has columns {', '.join(required)}, "
+                f"but {footer.name} has {', '.join(footer.columns.required)}; "
                 "all files must have the same columns"
             )
     return footers
@@ -264,20 +270,26 @@ def _read_footer(
     *,
     needs_text: bool,
     with_token: bool,
+    sample: Sequence[dict[str, Any]] | None = None,
 ) -> _Footer:
+    """Reads a file's footer, and also its first rows unless `sample` has another file's."""
     url = listing.folder_url + quote_path(name)
     with RemoteFile(url, None, listing.retrier, with_token=with_token) as remote:
         try:
-            parquet = ParquetFile(remote)
-        except (ArrowException, OSError) as error:
+            parquet = ParquetFile(remote, buffer_size=PARQUET_BUFFER_BYTES, pre_buffer=False)
+            names = parquet.schema_arrow.names
+            column_map = requested_columns
+            if needs_text and not get_roles(column_map):
+                column_map = _with_text_column(names, column_map)
+            if sample is None:
+                sample = read_sample(parquet, column_map)
+        except (ArrowException, OSError, ValueError) as error:
             raise DataError(f"{url}: cannot be read as Parquet: {error!r:.200}") from None
-        names = parquet.schema_arrow.names
-        roles = get_roles(requested_columns) or _text_column(names, needs_text=needs_text)
-        column_map = roles or requested_columns
-        columns = _choose_columns(url, names, roles)
-        if is_plain_text(columns, column_map):
-            check_text_type(url, parquet.schema_arrow.field(columns[0]))
+        chosen = choose_columns(url, parquet, column_map, sample)
+        if is_plain_text(chosen.required, column_map):
+            check_text_type(url, parquet.schema_arrow.field(chosen.required[0]))
         metadata = parquet.metadata
+    columns = (*chosen.required, *chosen.context)
     groups = [metadata.row_group(index) for index in range(metadata.num_row_groups)]
     sizes = [_decoded_bytes(group, columns) for group in groups]
     if max(sizes, default=0) > MAX_GROUP_BYTES:
@@ -287,59 +299,41 @@ def _read_footer(
         )
     group_rows = max((group.num_rows for group in groups), default=0)
     piece_rows = group_rows if remote.has_ranges else metadata.num_rows
-    unused = set(names) - set(columns)
     return _Footer(
-        name, remote.size, metadata.num_rows, columns, column_map, unused, piece_rows, sum(sizes)
+        name,
+        remote.size,
+        metadata.num_rows,
+        names,
+        chosen,
+        column_map,
+        sample,
+        piece_rows,
+        sum(sizes),
     )
 
 
-def _text_column(names: list[str], *, needs_text: bool) -> ColumnMap | None:
-    """Returns the plain-text column mapping if `needs_text` is set, and None otherwise."""
-    if not needs_text:
-        return None
+def _with_text_column(names: list[str], options: ColumnMap | None) -> ColumnMap:
+    """Returns the options with the usual column of a pretraining dataset as the text."""
     is_code = "content" in names and "text" not in names
-    return ColumnMap(text="content" if is_code else "text")
+    return (options or ColumnMap()).model_copy(update={"text": "content" if is_code else "text"})
 
 
-def _choose_columns(url: str, names: list[str], column_map: ColumnMap | None) -> tuple[str, ...]:
-    """Returns the columns that peers download."""
-    check_columns(url, dict.fromkeys(names), column_map)
-    if column_map is not None:
-        requested = {find_column(names, name) for name in column_map.names}
-    elif pair := preferences.find_pair(names):
-        requested = {*KNOWN_COLUMNS, *PAIR_PROMPT_COLUMNS, *pair}
-    else:
-        requested = {"text"} if find_format(names) == "text" else set(KNOWN_COLUMNS)
-    requested.update(_feedback_columns(names, column_map))
-    return tuple(sorted(name for name in names if name in requested))
-
-
-def _feedback_columns(names: Sequence[str], column_map: ColumnMap | None) -> set[str]:
-    """Returns the columns that may contain ratings of the answers and are not trained on."""
-    if column_map is None:
-        is_text = find_format(names) == "text"
-        trained: set[str | None] = set(preferences.find_pair(names) or ())
-    else:
-        is_text = column_map.text is not None
-        trained = {find_column(names, name) for name in column_map.names}
-    return set() if is_text else set(filter(preferences.is_feedback_name, names)) - trained
-
-
-def _read_non_votes(listing: _Listing, footer: _Footer) -> set[str]:
+def _find_non_votes(footer: _Footer) -> set[str]:
     """Returns the columns that are named like good/bad ratings but hold class labels or scores."""
-    feedback = _feedback_columns(footer.columns, get_roles(footer.column_map))
-    if not feedback:
-        return set()
-    url = listing.folder_url + quote_path(footer.name)
-    with RemoteFile(url, None, listing.retrier) as remote:
-        try:
-            batches = ParquetFile(remote, pre_buffer=False).iter_batches(
-                NUM_SAMPLE_ROWS, columns=footer.columns, use_threads=False
-            )
-            sample = list(decode_table(next(batches)))
-        except (ArrowException, OSError) as error:
-            raise DataError(f"{url}: cannot be read as Parquet: {error!r:.200}") from None
+    required = footer.columns.required
+    feedback = find_feedback_columns(required, get_roles(footer.column_map))
+    sample = [{name: raw.get(name) for name in required} for raw in footer.sample]
     return feedback & find_non_votes(sample, footer.column_map)
+
+
+def _choose_context(footers: Sequence[_Footer]) -> list[str]:
+    """Returns the columns with context in any file, followed by some that may have it."""
+    kinds = {name: kind for footer in footers for name, kind in footer.columns.context.items()}
+    for name in sorted(name for name in kinds if kinds[name] == "media"):
+        activity.print_line(f"--dataset: left out ({MEDIA_REASON}): rows with {name!r:.80}")
+    known = sorted(filter(kinds.get, kinds))
+    num_free = max(0, MAX_COLUMNS - len(footers[0].columns.required) - len(known))
+    return known + sorted(kinds.keys() - known)[:num_free]
 
 
 def _decoded_bytes(group: Any, columns: tuple[str, ...]) -> int:

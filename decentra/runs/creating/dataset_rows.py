@@ -13,6 +13,7 @@ from decentra.config.columns import FIRST_FORMAT_WITH_ROW_OPTIONS
 from decentra.config.dataset import NUM_SEEDS
 from decentra.config.formats import describe_missing_feature
 from decentra.data.held_out import encode_held_out
+from decentra.data.normalize import DataRow
 from decentra.data.public import DatasetReader, locate, sample_ranges
 from decentra.errors import ConfigError, DataError
 from decentra.runs.chats import check_allows_chats
@@ -29,12 +30,13 @@ def read_held_out_file(dataset: DatasetSpec) -> bytes:
     """Downloads the held-out rows of a run's first dataset and returns them serialized.
 
     Raises:
-        DataError: If the rows cannot be downloaded.
+        DataError: If the rows cannot be downloaded, or no sampled row is usable for training.
     """
-    if not dataset.held_out_rows:
-        return encode_held_out([])
     with _open(dataset) as reader:
-        return encode_held_out(reader.read_all(dataset.held_out_rows))
+        rows = reader.read_all(dataset.held_out_rows)
+        if not _has_usable(rows):
+            _sample_until_usable(reader)
+    return encode_held_out(rows)
 
 
 @activity.step("checking a sample of the dataset")
@@ -52,13 +54,25 @@ def prepare_later_dataset(dataset_spec: DatasetSpec, manifest: Manifest) -> Data
     changes = {"seed": secrets.randbelow(NUM_SEEDS), "num_held_out_rows": 0}
     dataset = DatasetSpec.model_validate(dataset_spec.model_dump() | changes)
     with _open(dataset) as reader:
-        for numbers in sample_ranges(dataset):
-            rows = reader.read_all(numbers)
-            if any(row.is_chat for row in rows):
-                check_allows_chats(manifest)
-            if any(row.skip_reason is None for row in rows):
-                return dataset
+        try:
+            rows = _sample_until_usable(reader)
+        except DataError as error:
+            raise DataError(f"{error}. The run continues unchanged") from None
+    if any(row.is_chat for row in rows):
+        check_allows_chats(manifest)
+    return dataset
+
+
+def _has_usable(rows: list[DataRow]) -> bool:
+    return any(row.skip_reason is None for row in rows)
+
+
+def _sample_until_usable(reader: DatasetReader) -> list[DataRow]:
+    """Returns the first sample of rows that has a usable one, or raises DataError."""
+    for numbers in sample_ranges(reader.dataset):
+        if _has_usable(rows := reader.read_all(numbers)):
+            return rows
     raise DataError(
         f"--dataset: none of the sampled rows can be trained on ({rows[0].origin}: "
-        f"{rows[0].skip_reason}). The run continues unchanged"
+        f"{rows[0].skip_reason})"
     )

@@ -28,7 +28,7 @@ from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_generation_config
 from decentra.models.hf.tokenizer import check_growth, decode
 from decentra.train.rows import spelling
-from decentra.train.rows.reasoning import THINK_END, THINK_START
+from decentra.train.rows.reasoning import THINK_END, THINK_START, check_is_finished
 from decentra.train.rows.rendering import (
     ChatLayouts,
     ChatRenderer,
@@ -141,7 +141,7 @@ class RowEncoder:
     def render(self, row: DataRow) -> RenderedRow:
         """Performs the first half of `encode`, which applies the chat template."""
         if row.skip_reason is not None:
-            skipped = EncodedRow([], row.skip_reason, row.is_failure, bool(row.withheld_values))
+            skipped = EncodedRow([], row.skip_reason, row.is_failure, bool(row.split_values))
             return RenderedRow(row, skipped=skipped)
         try:
             texts, notes = self._render_chat(row) if row.is_chat else self._render_text(row)
@@ -289,6 +289,8 @@ class RowEncoder:
         stop = next((token for token in self.stop_tokens if body.rstrip().endswith(token)), "")
         if stop:  # The text is a pre-rendered chat.
             body = body.rstrip().removesuffix(stop)
+        if "completion" in row.values:
+            check_is_finished({"role": "assistant", "content": body}, prompt)
         if "completion" in row.values and not self.delimiters.search(prompt):
             body = spelling.escape(body, self._stop_names)
         text = prompt + body + stop

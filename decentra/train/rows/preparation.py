@@ -320,7 +320,7 @@ def _note_withheld(
     """Yields all rows, and appends the key of each that is skipped but keeps its place."""
     for row, encoded in rows:
         if encoded.keeps_place:
-            keys.append(hash_value(row.values or row.withheld_values))
+            keys.append(hash_value(row.split_values or row.values))
         yield row, encoded
 
 
@@ -403,8 +403,8 @@ def filter_usable(
             activity.print_line(f"preparing rows: {report.num_read} so far")
             printed_at = time.monotonic()
         for sequence in encoded.sequences:
-            # Hash the raw row. The tokens are not stable, as some templates insert today's date.
-            sequence["key"] = hash_value(row.values)
+            # The tokens are not hashed, because they differ between the models of two versions.
+            sequence["key"] = hash_value(row.split_values or row.values)
         if encoded.sequences:
             yield encoded
 

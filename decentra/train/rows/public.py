@@ -59,6 +59,7 @@ LENGTH_MARGIN = 2
 # not stop a run, but the peer stops if it skips more than both of these limits.
 MAX_LONG_ROWS = 5
 MAX_LONG_FRACTION = 0.01
+FIRST_FORMAT_THAT_NEEDS_TOOLS = 16  # In earlier runs, the chat template may drop a row's tools.
 READY_POLL_S = 0.05  # Poll timeout for rows. The trainer handles sidecar requests between polls.
 
 
@@ -156,11 +157,14 @@ class PublicRows:
         return list_datasets(self._manifest, swarm.stage_plans or ())
 
     def _columns(self, dataset: DatasetSpec) -> ColumnMap | None:
-        """Returns a dataset's `--columns`. An older run cannot record options, so it has all."""
-        if self._manifest.format >= FIRST_FORMAT_WITH_ROW_OPTIONS:
-            return dataset.column_map
-        options = {"ignore": (ALL_KEYS,), "nulls": "drop", "bad_rows": "skip"}
-        return (dataset.column_map or ColumnMap()).model_copy(update=options)
+        """Returns a dataset's `--columns`, with the options that an older run cannot add."""
+        columns = dataset.column_map or ColumnMap()
+        options: dict[str, Any] = {}
+        if self._manifest.format < FIRST_FORMAT_WITH_ROW_OPTIONS:
+            options = {"ignore": (ALL_KEYS,), "nulls": "drop", "bad_rows": "skip"}
+        elif self._manifest.format < FIRST_FORMAT_THAT_NEEDS_TOOLS:
+            options = {"ignore": (*columns.ignore, "tools")}
+        return columns.model_copy(update=options)
 
     def _has_switched(self, swarm: TrainerSwarm, dataset: DatasetSpec) -> bool:
         return self._datasets(swarm)[-1].id != dataset.id

@@ -1,12 +1,29 @@
 """Finds a message's reasoning, in its own field or between think tags in the content. No I/O."""
 
+import re
+
 from decentra.data.chats import ChatMessage
+from decentra.data.skipping import UnansweredRow
 
 THINK_START = "<think>"
 THINK_END = "</think>"
 # Many prompts end with the opening tag, so that saved answers have only the closing one. A tag
 # that follows a space or a quotation mark is a word in a sentence.
 _BEFORE_WORD = tuple(" `'\"(")
+# The tags around reasoning in other model families and datasets. They are trained on as text.
+_TAG_PAIRS = frozendict(
+    {f"<{name}>": f"</{name}>" for name in ("think", "thinking", "thought", "reasoning")}
+    | {
+        "<seed:think>": "</seed:think>",
+        "[THINK]": "[/THINK]",
+        "<|begin_of_thought|>": "<|end_of_thought|>",
+        "<|START_THINKING|>": "<|END_THINKING|>",
+        "<|channel>thought": "<channel|>",
+        "\u25c1think\u25b7": "\u25c1/think\u25b7",
+    }
+)
+_OPENING_TAG = re.compile("|".join(map(re.escape, _TAG_PAIRS)))
+_UNFINISHED = "an answer stops within its reasoning or right after it, as if it was cut off"
 
 
 def split_reasoning(message: ChatMessage) -> tuple[str, str]:
@@ -25,6 +42,31 @@ def split_reasoning(message: ChatMessage) -> tuple[str, str]:
 def has_reasoning(message: ChatMessage) -> bool:
     """Returns whether a message is an answer with reasoning."""
     return message["role"] == "assistant" and bool(split_reasoning(message)[0])
+
+
+def check_is_finished(answer: ChatMessage, prompt: str = "") -> None:
+    """Raises UnansweredRow if an answer would teach the model to stop before it has answered.
+
+    Args:
+        answer: A message of the assistant.
+        prompt: The plain text that the answer continues, which may end with the opening tag.
+    """
+    content = answer.get("content") or ""
+    reasoning, words = split_reasoning(answer)
+    if reasoning and not (words.strip() or answer.get("tool_calls")):
+        raise UnansweredRow(_UNFINISHED)
+    opened = next((tag for tag in _TAG_PAIRS if prompt.rstrip().endswith(tag)), "")
+    text = (opened + content).lstrip()
+    last_tags = {tag[0]: tag for tag in _OPENING_TAG.finditer(text) if not _is_mention(tag)}
+    for name, tag in last_tags.items():
+        is_quoted = text.count("```", 0, tag.start()) % 2 and "```" in text[tag.end() :]
+        if _TAG_PAIRS[name] not in text[tag.end() :] and not is_quoted:
+            raise UnansweredRow(_UNFINISHED)
+
+
+def _is_mention(tag: re.Match[str]) -> bool:
+    follows_word = tag.string.endswith(_BEFORE_WORD, 0, tag.start())
+    return follows_word and not tag.string.startswith("\n", tag.end())
 
 
 def without_repeated_reasoning(message: ChatMessage) -> ChatMessage:

@@ -31,14 +31,22 @@ from itertools import accumulate, chain, pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from decentra.data.chats import ChatMessage, find_template_keys
-from decentra.data.chats.schemas import REASONING_KEYS, is_excluded
-from decentra.data.skipping import ExcludedRow, RejectedRow, UnusableRow, describe_unknown_keys
+from decentra.data.chats.schemas import LOSS_FACTORS, REASONING_KEYS, is_excluded
+from decentra.data.context import are_described
+from decentra.data.skipping import (
+    ExcludedRow,
+    RejectedRow,
+    UnansweredRow,
+    UnusableRow,
+    describe_unknown_keys,
+)
 from decentra.models.hf.tokenizer import MAX_ADDED_LENGTH, Chat, check_growth
 from decentra.runtime.devices import is_out_of_memory
 from decentra.train.rows import verification
 from decentra.train.rows.reasoning import (
     THINK_END,
     THINK_START,
+    check_is_finished,
     split_reasoning,
     without_repeated_reasoning,
 )
@@ -140,6 +148,9 @@ class ChatRenderer:
                 it, or leaves a key without effect.
             IntegrityError: If the rendered text is far longer than the chat.
         """
+        for index in _find_answers(chat):
+            if index >= num_prompt_messages:
+                check_is_finished(chat[index])
         if self._is_plain(chat) and (layout := self._find_layout(chat, num_prompt_messages)):
             candidate = layout.fill(chat)
             is_short = self.max_characters is None or len(candidate.text) <= self.max_characters
@@ -151,7 +162,9 @@ class ChatRenderer:
     def _render_each_answer(self, chat: Chat, num_prompt_messages: int) -> list[TrainingText]:
         answers = [index for index in _find_answers(chat) if index >= num_prompt_messages]
         if not answers:
-            raise ExcludedRow("no answer from the assistant")
+            # Rows that only a factor excludes have always counted in the split.
+            has_factor = any(message.keys() & LOSS_FACTORS for message in chat)
+            raise (UnansweredRow if has_factor else ExcludedRow)("no answer from the assistant")
         chat = [self._with_reasoning_field(message) for message in chat]
 
         errors = []
@@ -369,6 +382,8 @@ class ChatRenderer:
             verification.check_not_dropped(chat[index], index, rendered)
         checks_tools = num_checked == 0 and self.variables.get("tools")
         if checks_tools and prompt == self._apply(tagged[:-1], is_prompt=True, tools=None):
+            if not (self.ignores("tools") or are_described(self.variables["tools"], chat)):
+                raise RejectedRow(verification.DROPS_TOOLS)
             self.notes.add("the tools are left out, since the template does not support them")
 
         context, answer_text = self._split_at_answer(tagged, prompt, text)

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from decentra.data.chats import ChatMessage
+from decentra.data.context import HOW_TO_IGNORE
 from decentra.data.skipping import RejectedRow, UnusableRow, suggest_ignoring
 from decentra.models.hf.tokenizer import Chat
 from decentra.train.rows.reasoning import THINK_END, has_reasoning, split_reasoning
@@ -19,6 +20,10 @@ from decentra.train.rows.reasoning import THINK_END, has_reasoning, split_reason
 DROPS_REASONING = (
     "the chat template has no place for the reasoning; to train on the answers alone, pass "
     f"{suggest_ignoring(['reasoning'])}"
+)
+DROPS_TOOLS = (
+    "the chat template has no place for the column 'tools'; use a model that supports tools, or, "
+    f"{HOW_TO_IGNORE}"
 )
 TAG = re.compile(r"_qzxturn(\d+)(thought|call\d+|)_")  # No real text has this, unlike "_turn1_".
 

@@ -312,6 +312,9 @@ def test_each_column_is_either_used_or_named(row: dict[str, Any]) -> None:
     for column, value in extras.items():
         normalized = normalize_row(row | {column: value}, "a row")
         is_used = "marker" in str(normalized.values)
+        if "text" in row and column in ("history", "tools"):
+            assert "plain text has no place" in str(normalized.skip_reason)
+            continue
         assert normalized.notes == ([] if is_used else [f"unused columns: {column}"])
 
 
@@ -404,7 +407,8 @@ def test_late_rows_may_have_other_fields_than_the_first(
 
     report = report_of(tmp_path)
     assert "rows: 1012 read, 6 left out" in report
-    assert f"2 left out: {MEDIA_REASON} ({path}, line 1004; {path}, line 1005)" in report
+    assert f"1 left out: {MEDIA_REASON} (in 'images')" in report
+    assert f"1 left out: {MEDIA_REASON} ({path}, line 1005)" in report
     assert f"not valid JSON ({path}, line 1009)" in report
     assert len(rows) == 1003 + 3
     assert rows[1001]["messages"] == [QUESTION, tool_call]

@@ -108,6 +108,53 @@ EXPORTS = {
         {"role": "tool", "content": [{"type": "tool_result", "content": '{"kg": 41}'}]},
         ANSWER,
     ],
+    "LLaMA-Factory": [
+        {"role": "user", "content": [{"type": "text", "value": "Full?"}]},
+        {
+            "role": "assistant",
+            "content": [
+                {"type": "reasoning", "value": "Hm"},
+                {"type": "text", "value": "Wait."},
+                {"type": "tool_call", "value": json.dumps(FUNCTION)},
+            ],
+        },
+        {"role": "tool", "content": [{"type": "text", "value": '{"kg": 41}'}]},
+        ANSWER,
+    ],
+    "LangChain": [
+        {"type": "human", "data": {"content": "Full?", "example": False}},
+        {
+            "type": "ai",
+            "content": "Wait.",
+            "additional_kwargs": {"reasoning_content": "Hm"},
+            "tool_calls": [{"name": "weigh", "args": {"hive": 3}, "type": "tool_call"}],
+            "usage_metadata": {"total_tokens": 9},
+        },
+        {"lc": 1, "type": "constructor", "kwargs": {"type": "tool", "content": '{"kg": 41}'}},
+        {"type": "ai", "content": "Yes.", "invalid_tool_calls": []},
+    ],
+    "AI SDK": [
+        QUESTION,
+        {
+            "role": "assistant",
+            "content": [
+                {"type": "reasoning", "text": "Hm"},
+                {"type": "text", "text": "Wait."},
+                {"type": "tool-call", "toolName": "weigh", "input": {"hive": 3}},
+            ],
+        },
+        {
+            "role": "tool",
+            "content": [
+                {
+                    "type": "tool-result",
+                    "toolName": "weigh",
+                    "output": {"type": "json", "value": {"kg": 41}},
+                }
+            ],
+        },
+        ANSWER,
+    ],
     "one piece in each message": [
         {"from": "human", "value": "Full?"},
         {"from": "gpt", "reasoning": "Hm"},
@@ -143,7 +190,9 @@ def write_csv(path, row):
 
 @pytest.mark.parametrize("messages", EXPORTS.values(), ids=EXPORTS)
 def test_all_exports_give_the_same_chat(messages):
-    assert convert(*messages).values == {"messages": TOOL_CHAT}
+    converted = convert(*messages).values["messages"]
+    assert converted[2].pop("name", "weigh") == "weigh"
+    assert converted == TOOL_CHAT
 
 
 @pytest.mark.parametrize(
@@ -202,7 +251,7 @@ def test_an_unknown_key_is_named_with_an_option_that_ignores_it(answer, key):
     assert row.is_failure
     assert repr(key) in row.skip_reason
     (option,) = shlex.split(row.skip_reason.partition("--columns ")[2])
-    assert convert(*messages, columns=option).values == row.withheld_values != {}
+    assert convert(*messages, columns=option).values == row.split_values != {}
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ COMPLETE = ("qwen3", "qwen3_5_think", "glm4moe", "nemotron_3_nano")
 # A reason must name something that the chat has.
 CAUSES = {
     "no place for the reasoning": {"reasoning"},
+    "no place for the column 'tools'": {"calls"},
     "all tool calls of a turn but the first|single tool-calls|before the answer is complete": {
         "parallel"
     },

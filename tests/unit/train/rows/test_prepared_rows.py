@@ -165,6 +165,9 @@ def test_what_a_template_drops_or_rejects_is_named() -> None:
 
     assert "ignore=reasoning" in reason("phi3", [user("A?"), assistant("One.", thinking="Hm")])
     encoded, _ = encode("phi3", {"messages": CHAT, "tools": [{"name": "count"}]})
+    assert "no place for the column 'tools'" in str(encoded.skip_reason)
+    system = {"role": "system", "content": 'You may call {"name": "count"}.'}
+    encoded, _ = encode("phi3", {"messages": [system, *CHAT], "tools": [{"name": "count"}]})
     assert [note.split()[1] for note in encoded.notes] == ["tools"]
 
 
