@@ -260,6 +260,7 @@ class RowEncoder:
         variables = {"tools": tools} | (values.get("chat_template_kwargs") or {})
         renderer = ChatRenderer(self.tokenizer, self.stop_tokens, variables, self._chat_layouts)
         renderer.ignores = row.ignores
+        renderer.has_fixed_time = True
         if self.max_length is not None and not self.keeps_end:
             renderer.max_characters = MAX_CHARACTERS_PER_TOKEN * self.max_length
         texts = renderer.render(chat, num_prompt_messages)

@@ -43,6 +43,7 @@ from decentra.data.skipping import (
 from decentra.models.hf.tokenizer import MAX_ADDED_LENGTH, Chat, check_growth
 from decentra.runtime.devices import is_out_of_memory
 from decentra.train.rows import verification
+from decentra.train.rows.clock import with_fixed_time
 from decentra.train.rows.reasoning import (
     THINK_END,
     THINK_START,
@@ -124,6 +125,7 @@ class ChatRenderer:
         layouts: A cache that all renderers with this tokenizer and these stop tokens may share.
         max_characters: Rendering stops once a text exceeds this length. None means no limit.
         ignores: Returns whether a key of a message, such as "reasoning", may have no effect.
+        has_fixed_time: Whether the template reads `clock.ROW_TIME` instead of the real time.
         notes: Collects descriptions of the changes that the template makes to the row.
     """
 
@@ -133,6 +135,7 @@ class ChatRenderer:
     layouts: ChatLayouts = field(default_factory=dict)
     max_characters: int | None = None
     ignores: Callable[[str], bool] = lambda _key: False
+    has_fixed_time: bool = False
     notes: set[str] = field(default_factory=set)
     _num_rendered: int = field(default=0, init=False)  # The answers of a variant before its error.
 
@@ -227,6 +230,11 @@ class ChatRenderer:
     def _apply(self, chat: Chat, *, is_prompt: bool = False, **variables: Any) -> str:
         variables = self.variables | variables
         try:
+            if self.has_fixed_time:
+                name, tools = variables.get("chat_template"), variables.get("tools")
+                template = self.tokenizer.get_chat_template(name, tools)
+                if (fixed := with_fixed_time(template)) != template:
+                    variables["chat_template"] = fixed
             text = self.tokenizer.apply_chat_template(
                 chat, tokenize=False, add_generation_prompt=is_prompt, **variables
             )

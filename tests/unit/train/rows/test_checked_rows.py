@@ -16,6 +16,7 @@ from decentra.protocol import serialization
 from decentra.protocol.evaluation import Work
 from decentra.runs.creating.dataset_listing import list_dataset
 from decentra.runs.peer_state import MANIFEST_FILE, WORK_FILE
+from decentra.train.rows.clock import ROW_TIME
 from decentra.train.rows.encoding import RowEncoder
 from decentra.train.rows.inspection import decode_parts
 from decentra.train.rows.prompts import encode_prompt
@@ -102,13 +103,66 @@ def test_a_flag_excludes_an_answer(flag):
     assert "assistant_only_loss" in encode(everything, messages).skip_reason
 
 
+@pytest.mark.parametrize("key", ["loss_weight", "loss_scale", "loss_mask"])
+def test_a_turn_whose_loss_is_multiplied_by_zero_is_not_trained_on(key):
+    wrong = {"role": "assistant", "content": "No.", key: 0.0}
+    messages = [QUESTION | {key: 0.0}, wrong, QUESTION, ANSWER | {key: 1.0}]
+    assert re.findall(r"\[\[(.*?)<", marked(template_encoder("qwen2_5"), messages)) == ["Yes."]
+
+
+@pytest.mark.parametrize("name", ["qwen2_5", "qwen3", "deepseek_r1_distill"])
+@pytest.mark.parametrize(
+    "answer",
+    [
+        {"content": "<think>\nLet me"},
+        {"content": "Sure. <think>\n```python\nweigh("},
+        {"content": "<think>Hm</think>Well.\n<think>But"},
+        {"content": "<think>Hm</think>\n"},
+        {"content": " [THINK]Let me"},
+        {"content": "<|begin_of_thought|>Let me"},
+        {"content": "", "reasoning_content": "Let me"},
+    ],
+    ids=str,
+)
+def test_an_answer_that_was_cut_off_in_its_reasoning_is_left_out(name, answer):
+    encoded = encode(template_encoder(name), [QUESTION, ANSWER | answer, QUESTION, ANSWER])
+    assert "within its reasoning" in encoded.skip_reason
+    assert encoded.keeps_place
+
+
+def test_a_completion_must_close_the_reasoning_that_its_prompt_opens():
+    def reason(completion):
+        row = normalize_row({"prompt": "Full?<think>\n", "completion": completion}, "")
+        return template_encoder("qwen3").encode(row).skip_reason
+
+    assert "within its reasoning" in reason("Let me")
+    assert reason("Hm\n</think>Yes.") is None
+
+
+@pytest.mark.parametrize("text", ["Write <think> first.", "Use `<think>`.", "```\n<think>\n```"])
+def test_an_answer_may_mention_the_opening_tag(text):
+    assert text in marked(template_encoder("qwen2_5"), [QUESTION, ANSWER | {"content": text}])
+
+
+@pytest.mark.parametrize("form", ["%d %b %Y", "%Y-%m-%d %H:%M:%S", "%A, %B %-d\\n100%%"])
+def test_a_template_reads_the_same_time_on_every_day(form):
+    encoder = with_template(f"{{{{ strftime_now('{form}') }}}}|{{{{ m.content }}}}")
+    encoder.tokenizer.chat_template += (
+        f"{{{{ strftime_now('{form}') + '|' if add_generation_prompt }}}}"
+    )
+    expected = ROW_TIME.strftime(form.replace("\\n", "\n"))
+    assert marked(encoder, [QUESTION, ANSWER]).startswith(f"user:{expected}|Full?")
+
+
 @pytest.mark.parametrize(
     "entry", [{"mood": "calm"}, {"weight": 0.5}, {"rating": 1}, {"finish_reason": "length"}]
 )
 def test_a_key_without_effect_fails_the_row_unless_it_is_ignored(entry):
     encoder = template_encoder("qwen2_5")
     (key,) = entry
-    assert f"ignore={key}" in encode(encoder, [QUESTION, ANSWER | entry]).skip_reason
+    reason = encode(encoder, [QUESTION, ANSWER | entry]).skip_reason
+    assert repr(key) in reason
+    assert (f"ignore={key}" in reason) == (key in ("mood", "rating"))
     plain = marked(encoder, [QUESTION, ANSWER])
     assert marked(encoder, [QUESTION, ANSWER | entry], f"ignore={key}") == plain
 
@@ -312,6 +366,20 @@ def test_no_validation_row_is_trained_on_in_any_form(overrides, run, tmp_path):
     assert numbers_in(run, prepared.train) == set(range(10))
     with pytest.raises(DataError, match="no rows are left to train on"):
         run.prepare_rows([checks], overrides, eval_data=[checks])
+
+
+def test_rows_keep_their_side_of_the_split_with_their_history_or_without_their_image(run, tmp_path):
+    def prepare(rows, option):
+        return run.prepare_rows(
+            [write_jsonl(tmp_path / "a.jsonl", rows)], {}, parse_columns(option)
+        )
+
+    rows = [{"dialogue": row["messages"]} for row in numbered(range(200))]
+    plain = prepare(rows, "messages=dialogue")
+    cells = [{"image": "a.png"}] * 80 + [{"history": [["Hi.", "Hello."]]}] * 120
+    extended = prepare(list(map(dict.__or__, rows, cells, strict=True)), "messages=dialogue")
+    assert numbers_in(run, extended.held_out) == numbers_in(run, plain.held_out) - set(range(80))
+    assert numbers_in(run, extended.train) == numbers_in(run, plain.train) - set(range(80))
 
 
 def test_no_simulated_peer_trains_on_a_scored_row(run, tmp_path):

@@ -3,6 +3,7 @@
 from collections import Counter
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from tokenizers import Tokenizer
@@ -16,6 +17,7 @@ from decentra.data.normalize import normalize_row
 from decentra.errors import IntegrityError
 from decentra.hub.sanitiser import PROMPT_FORMAT_FILE
 from decentra.models.hf.format_file import read_prompt_format, write_prompt_format
+from decentra.train.rows.clock import with_fixed_time
 from decentra.train.rows.encoding import RowEncoder
 from decentra.train.rows.prompts import encode_prompt, get_prompt_format
 from tests.support.chat_templates import EOS, FAMILIES, encoder_of
@@ -28,7 +30,9 @@ def text_after_prompt(family: str, raw: dict[str, Any], prompt: str) -> str:
     encoder = encoder_of(family)
     row = normalize_row(raw, "test")
     trained = encoder.encode(row).sequences[0]["input_ids"]
-    asked = encode_prompt(encoder, get_prompt_format(row), prompt, raw.get("system"))
+    template = with_fixed_time(encoder.tokenizer.chat_template)  # A prompt has today's date.
+    with patch.object(encoder.tokenizer, "chat_template", template):
+        asked = encode_prompt(encoder, get_prompt_format(row), prompt, raw.get("system"))
     assert trained[: len(asked)] == asked
     return encoder.tokenizer.decode(trained[len(asked) :]).lstrip(" ")
 
