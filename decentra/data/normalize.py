@@ -259,7 +259,7 @@ def _read_roles(
     row = DataRow(origin, json.loads(encodable), notes=notes, ignore=ignore)
     if credential := find_credential(values):
         # A change to which rows count would move others across the split.
-        withheld = row.values if credential == API_TOKEN else {}
+        withheld = row.values if credential.kind == API_TOKEN or credential.is_escaped else {}
         reason = describe_credential(credential)
         return DataRow(origin, skip_reason=reason, split_values=withheld)
     if unknown_keys := [key for key in unknown_keys if not row.ignores(key)]:

@@ -1,5 +1,7 @@
 """`init --dataset` lists and pins Parquet files, and peers read rows of them by number."""
 
+import random
+from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from itertools import islice
@@ -257,7 +259,7 @@ def test_a_stage_refuses_chats_that_the_run_forbids(server: FileServer, tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize("is_text", [False, True])
 def test_rows_with_a_private_key_are_skipped(server: FileServer, is_text: bool) -> None:
-    key = "-----BEGIN PRIVATE KEY-----\n" + "QUJD" * 16
+    key = "-----BEGIN PRIVATE KEY-----\n" + b64encode(random.Random(0).randbytes(48)).decode()
     spanning = "x" * (PIECE_BYTES - 20) + key  # its header is split between two chunks
     texts = ["bees", key, spanning, "x " * PIECE_BYTES + key]
     rows = [{"text": text} if is_text else {"prompt": "?", "completion": text} for text in texts]
