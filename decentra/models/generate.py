@@ -16,6 +16,11 @@ from decentra.runtime import activity
 lazy from decentra.models.hf.types import Model
 
 BATCH_TOP_K = 50
+# The entries of a generation config that describe the model, or that the callers pass themselves.
+_KEPT_SETTINGS = {
+    *("bos_token_id", "eos_token_id", "pad_token_id", "use_cache", "cache_implementation"),
+    *("max_new_tokens", "remove_invalid_values", "transformers_version", "_from_model_config"),
+}
 
 
 @activity.step("generating")
@@ -106,11 +111,16 @@ def generate_batch(
 
 
 def _sampling_arguments(model: Model, temperature: float, top_k: int | None) -> dict[str, Any]:
-    arguments: dict[str, Any] = {"do_sample": False, "repetition_penalty": 1.0}
+    """Returns arguments under which no other setting of the model affects the choice of tokens.
+
+    transformers takes each setting that is not passed from the model's generation config, which
+    may have beams, penalties, bans, forced tokens or a minimum length.
+    """
+    configured = model.generation_config.to_diff_dict()
+    arguments: dict[str, Any] = dict.fromkeys(configured.keys() - _KEPT_SETTINGS)
+    arguments |= {"do_sample": False, "num_beams": 1, "num_return_sequences": 1}
     if temperature:
-        arguments = {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
-    # Override generation config options that return multiple sequences or require a tokenizer.
-    arguments |= {"num_return_sequences": 1, "stop_strings": None, "token_healing": False}
+        arguments |= {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
     if getattr(model.config, "output_router_logits", False):
         arguments["output_router_logits"] = False  # the router loss fails with a KV cache
     return arguments
