@@ -45,6 +45,7 @@ from decentra.models.moe.experts import FusedTensor, fused_tensors
 
 ReadTensor = Callable[[str], Tensor]
 ChangeTensor = Callable[[Tensor], Tensor]
+ExtraTensors = Mapping[str, Callable[[], Tensor]]  # Keyed by the names to save them under.
 StateDict = dict[str, Tensor]
 Shapes = dict[str, tuple[int, ...]]
 
@@ -84,6 +85,7 @@ class CheckpointReader:
         config: The model's configuration.
         shapes: The model's tensor shapes, keyed by name. See `tensor_shapes`.
         weights: The underlying file reader, which uses the tensor names stored in the files.
+        extra_names: The names of the stored tensors that transformers does not load.
 
     Raises:
         ConfigError: If the folder has no weights or transformers does not support the model.
@@ -99,6 +101,8 @@ class CheckpointReader:
             self.weights = DequantizedFiles(folder, saved_quantization(self.config) or {})
         self._meta_model = build_meta_model(self.config)
         self._sources = _find_sources(self._meta_model, self.weights)
+        loaded = {name for source in self._sources.values() for name in source.saved_names}
+        self.extra_names = frozenset(self.weights) - loaded
         self._converted: dict[str, Tensor] = {}  # caches the most recent conversion
         self._slices: dict[str, tuple[FusedTensor, int]] = {}  # keyed by per-expert tensor name
         for fused in fused_tensors(self._meta_model):
@@ -194,6 +198,7 @@ def write_model(
     read: ReadTensor,
     *,
     reference_names: Iterable[str] | None = None,
+    extras: ExtraTensors = frozendict(),
 ) -> None:
     """Writes model weights as transformers-compatible safetensors files, without config.json.
 
@@ -203,6 +208,7 @@ def write_model(
         read: A function that returns each tensor in `tensor_shapes`, in the dtype to save.
         reference_names: The tensor names of a reference checkpoint. The output follows the same
             naming convention. Defaults to the names that `save_pretrained` uses for a new model.
+        extras: Further tensors, which transformers does not load.
     """
     fused = {tensor.name: tensor for tensor in fused_tensors(build_meta_model(config))}
 
@@ -210,7 +216,7 @@ def write_model(
         return _stack(fused[name], read) if name in fused else read(name)
 
     tensors = _to_saved_names(config, read_fused, set(reference_names or ()))
-    write_weights(folder, tensors)
+    write_weights(folder, chain(tensors, ((name, extras[name]()) for name in extras)))
 
 
 def _to_saved_names(

@@ -16,7 +16,13 @@ lazy from transformers import PreTrainedConfig
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
 from decentra.hub.files import CONFIG_FILE
-from decentra.models.checkpoints import CheckpointReader, ReadTensor, tensor_shapes, write_model
+from decentra.models.checkpoints import (
+    CheckpointReader,
+    ExtraTensors,
+    ReadTensor,
+    tensor_shapes,
+    write_model,
+)
 from decentra.models.hf.dtypes import with_dtype
 from decentra.models.hf.meta_model import build_meta_model, check_is_causal_lm
 from decentra.models.hf.portable import write_portable
@@ -55,6 +61,7 @@ def save_checkpoint(
     files: Mapping[str, bytes] = {},
     *,
     reference_names: Iterable[str] | None = None,
+    extras: ExtraTensors = frozendict(),
     dtype: torch.dtype | None = None,
     finish: Callable[[Path], None] = lambda _draft: None,
 ) -> None:
@@ -67,6 +74,7 @@ def save_checkpoint(
         files: The contents of auxiliary files, such as tokenizer files, keyed by file name.
         reference_names: The tensor names of a reference checkpoint. The output follows the same
             naming convention.
+        extras: Further tensors, which transformers does not load.
         dtype: The dtype to declare in config.json. Defaults to the dtype in `config`.
         finish: A function that adds files to the complete draft, before it becomes `folder`.
 
@@ -86,7 +94,7 @@ def save_checkpoint(
     if dtype is not None:
         config_file = with_dtype(config_file, dtype)
     with atomic_folder(folder) as draft:
-        write_model(draft, config, read_checked, reference_names=reference_names)
+        write_model(draft, config, read_checked, reference_names=reference_names, extras=extras)
         write_portable(draft, {**files, CONFIG_FILE: config_file})
         finish(draft)
 

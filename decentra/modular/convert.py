@@ -1,5 +1,6 @@
 """Writes a copy of a model with more experts or fewer layers, one tensor at a time."""
 
+import warnings
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,6 +11,7 @@ from decentra.models.folder import check_target
 from decentra.models.hf.meta_model import build_meta_model, count_parameters
 from decentra.models.slicing import slice_config
 from decentra.modular.derived import Derivation
+from decentra.modular.extra_tensors import slice_extra_tensors
 from decentra.modular.sources import (
     Report,
     describe_experts,
@@ -59,6 +61,12 @@ def upcycle_model(
         )
         read = UpcycledReader(models, primary.config, plan.config, noise=plan.noise, seed=seed)
         origin.save_model(target, plan.config, read, primary)
+        if names := primary.extra_names:
+            warnings.warn(
+                f"the upcycled model omits {len(names)} tensors that transformers does not load "
+                f"and that belong to the earlier architecture, such as {min(names)!r:.120}",
+                stacklevel=1,
+            )
     return {
         "ok": True,
         "dir": str(target),
@@ -97,5 +105,7 @@ def slice_model(source: str | Path, target: Path, num_layers: int) -> Report:
                 f"cannot slice this {config.model_type!r} model: the truncated architecture needs "
                 "tensors that are missing from the checkpoint or have different shapes"
             )
-        origin.save_model(target, config, tensor_reader(origin.sources[0], checkpoint), checkpoint)
+        read = tensor_reader(origin.sources[0], checkpoint)
+        extras = slice_extra_tensors(checkpoint, num_layers)
+        origin.save_model(target, config, read, checkpoint, extras)
     return {"ok": True, "dir": str(target), "kind": describe_experts(config), "layers": num_layers}

@@ -31,7 +31,7 @@ from decentra.hub.files import CONFIG_FILE, README_FILE, ROW_ARGUMENTS_FILE, sav
 from decentra.hub.sanitiser import ADAPTER_WEIGHTS, PROMPT_FORMAT_FILE
 from decentra.models.ancestry.folders import read_parents, write_ancestry
 from decentra.models.ancestry.record import Ancestry, Origin, Version
-from decentra.models.checkpoints import CheckpointReader, ReadTensor
+from decentra.models.checkpoints import CheckpointReader, ExtraTensors, ReadTensor
 from decentra.models.folder import atomic_folder, save_checkpoint
 from decentra.models.hf import card
 from decentra.models.hf.adapter_config import serialize_adapter_config
@@ -95,7 +95,12 @@ class Derivation:
 
     @activity.step("writing the model")
     def save_model(
-        self, target: Path, config: PreTrainedConfig, read: ReadTensor, reference: CheckpointReader
+        self,
+        target: Path,
+        config: PreTrainedConfig,
+        read: ReadTensor,
+        reference: CheckpointReader,
+        extras: ExtraTensors = frozendict(),
     ) -> None:
         """Saves a full model, one layer at a time.
 
@@ -105,6 +110,7 @@ class Derivation:
             read: A function that returns a tensor of the model by name.
             reference: The reference checkpoint for dtypes. If it has the same model type,
                 its tensor naming convention is also used.
+            extras: Further tensors, which transformers does not load.
 
         Raises:
             ConfigError: If the disk has too little space.
@@ -123,6 +129,9 @@ class Derivation:
             source_dtype = reference(name).dtype if name in reference.shapes else main_dtype
             return _check_finite(name, read(name).to(source_dtype))
 
+        def convert_extra(read_extra: Callable[[], Tensor]) -> Tensor:
+            return read_extra() if dtype is None else to_saved_dtype(read_extra(), dtype)
+
         reference_names = (
             reference.weights if config.model_type == reference.config.model_type else None
         )
@@ -134,6 +143,7 @@ class Derivation:
             read_checked,
             files,
             reference_names=reference_names,
+            extras={name: partial(convert_extra, extras[name]) for name in extras},
             dtype=dtype,
             finish=record,
         )

@@ -10,9 +10,11 @@ import random
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from itertools import cycle
+from functools import cache
+from itertools import cycle, repeat
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 from decentra.config import ColumnMap
 from decentra.errors import ConfigError, TrainingError
@@ -29,6 +31,7 @@ from decentra.models.hf.row_arguments import read_row_arguments
 from decentra.models.lora_factors import LoraFactors, with_changes
 from decentra.models.moe.experts import fused_tensors
 from decentra.modular.derived import Derivation
+from decentra.modular.extra_tensors import merge_extra_tensors
 from decentra.modular.merge_methods import (
     LINEAR_METHODS,
     MergeConfig,
@@ -50,6 +53,8 @@ from decentra.modular.sources import (
 from decentra.runtime import activity
 
 MAX_SAMPLED_ROWS = 1000
+
+_RowArguments = tuple[tuple[str, Any], ...]
 
 
 @dataclass(frozen=True)
@@ -128,9 +133,16 @@ def merge(
         if dtype is not None and makes_adapter and not is_whole:
             raise ConfigError("--dtype has no effect on an adapter; add --whole, or omit it")
         _check_has_effect(origin, config, rows, is_whole=is_whole)
+        primary = origin.primary
+
+        @cache
+        def open_held_out(location: str | Path, arguments: _RowArguments) -> EvalRows:
+            return stack.enter_context(_open_rows(primary, location, rows.columns, arguments))
+
+        # A source's loss is comparable only with losses on the same windows and target tokens.
         held_out = [
-            stack.enter_context(_open_rows(origin.primary, location, rows.columns))
-            for location in rows.held_out
+            open_held_out(location, _get_row_arguments(source, primary))
+            for source, location in zip(sources, cycle(rows.held_out))
         ]
         base_name = origin.base_name()
         base_scores = _score(open_base(base_name), held_out) if base_name and held_out else None
@@ -138,14 +150,15 @@ def merge(
 
         selected_origin = origin
         if config.method == "soup":
-            selected_origin = _choose_soup(origin, held_out, target)
+            arguments = _get_row_arguments(primary, primary)
+            all_rows = [open_held_out(location, arguments) for location in rows.held_out]
+            selected_origin = _choose_soup(origin, all_rows, target)
         _write(selected_origin, target, config, rows, is_whole=is_whole)
         merged_scores = _score(Source(str(target), target), held_out) if held_out else []
         names = [source.name for source in sources]
-        base_scores_cycle = cycle(base_scores or [None])
-        scores = list(
-            map(OwnerScores, names, base_scores_cycle, source_scores, cycle(merged_scores))
-        )
+        all_scores = (base_scores or repeat(None), source_scores, merged_scores)
+        scores = list(map(OwnerScores, names, *all_scores, strict=False))
+        can_route = _has_only_adapters(origin) and len(rows.held_out) > 1
         return {
             "ok": True,
             "dir": str(target),
@@ -154,7 +167,7 @@ def merge(
             "is_adapter": (target / sanitiser.ADAPTER_CONFIG).is_file(),
             "base": base_name,
             "kind": describe_experts(origin.primary.config),
-            **report_losses(scores, can_route=_has_only_adapters(origin) and len(held_out) > 1),
+            **report_losses(scores, can_route=can_route),
         }
 
 
@@ -214,7 +227,9 @@ def _write(
             read = make_merged_reader(readers, base, config)
         else:
             read = with_changes(reference, factors)
-        origin.save_model(target, reference.config, read, reference)
+        method = config if factors is None else None
+        extras = merge_extra_tensors(origin, checkpoints, reference, method)
+        origin.save_model(target, reference.config, read, reference, extras)
 
 
 def _merge_by_regmean(origin: Derivation, config: MergeConfig, rows: MergeRows) -> LoraFactors:
@@ -222,7 +237,7 @@ def _merge_by_regmean(origin: Derivation, config: MergeConfig, rows: MergeRows) 
     samples = []
     for source, location in zip(origin.sources, rows.samples, strict=True):
         with _open_rows(source, location, rows.columns) as encoded:
-            numbers = set(evenly_spaced_indices(encoded.num_rows, MAX_SAMPLED_ROWS).tolist())
+            numbers = set(evenly_spaced_indices(encoded.num_sequences, MAX_SAMPLED_ROWS).tolist())
             sample = [row.tokens for number, row in enumerate(encoded) if number in numbers]
         random.Random(0).shuffle(sample)
         samples.append(sample)
@@ -256,11 +271,24 @@ def _choose_soup(origin: Derivation, held_out: Sequence[EvalRows], target: Path)
     return derive(select_greedy_soup(len(origin.sources), compute_loss))
 
 
+def _get_row_arguments(source: Source, primary: Source) -> _RowArguments:
+    """Returns the arguments of a source's training, with the EOS token of the primary model."""
+    arguments = read_row_arguments(source.folder)
+    arguments.pop("eos_token", None)
+    if eos_token := read_row_arguments(primary.folder).get("eos_token"):
+        arguments["eos_token"] = eos_token
+    return tuple(sorted(arguments.items()))
+
+
 @contextmanager
 def _open_rows(
-    source: Source, location: str | Path, columns: ColumnMap | None
+    source: Source,
+    location: str | Path,
+    columns: ColumnMap | None,
+    row_arguments: _RowArguments | None = None,
 ) -> Iterator[EvalRows]:
-    arguments = read_row_arguments(source.folder)
+    """Tokenizes rows for a source, by default with the arguments of its own training."""
+    arguments = read_row_arguments(source.folder) if row_arguments is None else dict(row_arguments)
     with sanitiser.view(source.files) as folder:
         encoder, window_tokens = make_eval_encoder(folder, arguments)
         with open_eval_rows([location], columns, encoder, window_tokens) as rows:
@@ -273,9 +301,14 @@ def _score(source: Source, held_out: Sequence[EvalRows]) -> list[Scores]:
     gc.collect()  # free the previous model, which has reference cycles
     model = source.load()
     try:
-        return [score_rows(model, rows) for rows in held_out]
+        scores = {rows.file: score_rows(model, rows) for rows in _without_copies(held_out)}
+        return [scores[rows.file] for rows in held_out]
     except TrainingError as error:
         raise TrainingError(f"{source.name}: {error}") from None
+
+
+def _without_copies(held_out: Sequence[EvalRows]) -> list[EvalRows]:
+    return list({rows.file: rows for rows in held_out}.values())
 
 
 def _score_on_source_rows(sources: Sequence[Source], rows: MergeRows) -> list[Scores]:

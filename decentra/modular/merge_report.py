@@ -43,7 +43,7 @@ class OwnerScores:
         )
         if base is not None and source is not None and merged is not None:
             noise = NUM_STANDARD_ERRORS * (source.standard_error or 0.0)
-            if source.value > base.value + noise:
+            if source.standard_error is not None and source.value > base.value + noise:
                 fractions.append(_fraction(base, source, merged))
         return min(fractions, default=None)
 

@@ -257,6 +257,11 @@ def _print_scores(
     for label, loss, match, chrf in lines:
         print(without_escapes(f"{label:{width}}{loss:>20}{match:>20}{chrf:>8}".rstrip()))
     print(f"rows: {pooled.num_rows}; the loss is in nats per token, and +- is one standard error")
+    if pooled.window_tokens is not None:
+        print(
+            f"each row of plain text is a window of up to {pooled.window_tokens:,} tokens; "
+            f"standard errors are over the {pluralise(pooled.num_samples, 'document')}"
+        )
     if with_chrf:
         print("chrF measures the answers' overlap with the expected ones, from 0 to 100")
     if pooled.num_routed is not None:

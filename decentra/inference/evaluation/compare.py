@@ -11,14 +11,14 @@ import gc
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from itertools import compress, count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentra.config import ColumnMap
-from decentra.config.sft import ROW_ARGUMENTS
+from decentra.config.sft import MAX_SEQUENCE_TOKENS, ROW_ARGUMENTS, SFT_MAX_LENGTH
 from decentra.data.normalize import DataRow
 from decentra.data.report import RowReport
 from decentra.data.rows import check_is_one_split, read_rows
@@ -35,7 +35,7 @@ from decentra.inference.model_source import (
 )
 from decentra.inference.routing.library import BASE_NAME, is_library
 from decentra.inference.routing.router import Router
-from decentra.models.evaluate import evenly_spaced_indices, window_length
+from decentra.models.evaluate import evenly_spaced_indices
 from decentra.models.hf.architecture import count_positions, limit_length
 from decentra.models.hf.row_arguments import read_row_arguments
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
@@ -64,12 +64,16 @@ class Comparison:
         scores: Each model's scores, in the order of the models.
         examples: The rows for which answers were generated.
         reports: The statistics on the rows of each dataset.
+        num_rows: The number of evaluated chats, completions and windows of text.
+        window_tokens: The length of the windows, or None if there is no plain text.
         num_routed: If one model is an adapter library, the number of rows per adapter.
     """
 
     scores: Sequence[Scores]
     examples: Sequence[Example]
     reports: Sequence[RowReport]
+    num_rows: int
+    window_tokens: int | None
     num_routed: Mapping[str, int] | None = None
 
     @staticmethod
@@ -81,12 +85,14 @@ class Comparison:
             scores=[Scores.concatenate(scores) for scores in by_model],
             examples=[example for part in parts for example in part.examples],
             reports=[report for part in parts for report in part.reports],
+            num_rows=sum(part.num_rows for part in parts),
+            window_tokens=max(filter(None, (part.window_tokens for part in parts)), default=None),
             num_routed=num_routed or None,
         )
 
     @property
-    def num_rows(self) -> int:
-        """The number of evaluated rows."""
+    def num_samples(self) -> int:
+        """The number of chats, completions and documents, over which errors are computed."""
         return len(self.scores[0].nats_R)
 
     def chrf(self, index: int) -> float | None:
@@ -104,7 +110,8 @@ class _Group:
         folders: The folder that stands for each model. For a library, it is the rows' adapter.
         tokenizer: The tokenizer that has encoded the rows.
         rows: The tokenized rows.
-        shown: The rows to generate answers for.
+        window_tokens: The length of their windows of text.
+        shown: The answers to generate, each in a sequence of its own.
         scores: The scores so far, by folder.
         answers: The answers to `shown` so far, by folder.
     """
@@ -112,6 +119,7 @@ class _Group:
     folders: Sequence[Path]
     tokenizer: PreTrainedTokenizerBase
     rows: EvalRows
+    window_tokens: int
     shown: Sequence[EvalRow] = ()
     scores: dict[Path, Scores] = field(default_factory=dict)
     answers: dict[Path, list[str]] = field(default_factory=dict)
@@ -122,7 +130,9 @@ class _Group:
             Example(row.question, expected_answer(self.tokenizer, row), texts)
             for row, texts in zip(self.shown, answers, strict=True)
         ]
-        return Comparison([self.scores[folder] for folder in self.folders], examples, [])
+        scores = [self.scores[folder] for folder in self.folders]
+        window_tokens = self.window_tokens if self.rows.has_text else None
+        return Comparison(scores, examples, [], self.rows.num_rows, window_tokens)
 
 
 def compare(
@@ -148,7 +158,7 @@ def compare(
         columns: The column mapping for tabular data.
         arguments: Overrides for the `trl.SFTConfig` arguments listed in `ROW_ARGUMENTS`. The
             defaults are the values used in training.
-        num_examples: The number of evenly spaced rows to generate answers for, or None for all.
+        num_examples: The number of evenly spaced answers to generate, or None for all.
         bits: The bit width of all models' weights. Default: not quantized.
 
     Returns:
@@ -184,7 +194,7 @@ def compare(
                     (folder if model == formatter else model).resolve() for model in all_models
                 ]
                 if rows.num_rows:
-                    groups.append(_Group(folders, encoder.tokenizer, rows))
+                    groups.append(_Group(folders, encoder.tokenizer, rows, window_tokens))
             if not groups:
                 raise DataError(f"{location}: no usable rows to evaluate; {report}")
             activity.print_line(f"{location}: {report}" if len(data) > 1 else str(report))
@@ -200,7 +210,7 @@ def compare(
     results = {}
     for location, (groups, report, num_routed) in datasets.items():
         pooled = Comparison.concatenate([group.result() for group in groups])
-        results[location] = Comparison(pooled.scores, pooled.examples, [report], num_routed)
+        results[location] = replace(pooled, reports=[report], num_routed=num_routed)
     return results
 
 
@@ -233,13 +243,12 @@ def _make_shared_encoder(
 
 
 def _choose_examples(groups: Sequence[_Group], num_examples: int | None) -> None:
-    num_rows = sum(group.rows.num_rows for group in groups)
-    shown_numbers = set(evenly_spaced_indices(num_rows, num_examples).tolist())
+    num_answers = sum(len(row.answer_spans) for group in groups for row in group.rows)
+    shown_numbers = set(evenly_spaced_indices(num_answers, num_examples).tolist())
     numbers = count()
     for group in groups:
-        group.shown = [
-            row for row in group.rows if next(numbers) in shown_numbers and row.has_answer
-        ]
+        answers = (answer for row in group.rows for answer in row.split_answers())
+        group.shown = [answer for answer in answers if next(numbers) in shown_numbers]
 
 
 def _evaluate(folder: Path, groups: Sequence[_Group], label: str, bits: int | None) -> None:
@@ -307,8 +316,9 @@ def make_eval_encoder(model: Path, arguments: Mapping[str, Any]) -> tuple[RowEnc
     config = load_config(model)
     max_length = arguments.get("max_length") or count_positions(config)
     capped_arguments = limit_length(config, arguments | {"max_length": max_length})
-    window_tokens = (
-        capped_arguments["max_length"] if arguments.get("max_length") else window_length(config)
+    window_tokens = min(
+        arguments.get("max_length") or SFT_MAX_LENGTH,
+        count_positions(config) or MAX_SEQUENCE_TOKENS,
     )
     tokenizer = load_model_tokenizer(model)
     tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE  # as in training

@@ -6,7 +6,7 @@ A row is one example of a dataset. A `RowReport` counts the rows that were used 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from itertools import accumulate, pairwise
+from itertools import accumulate, groupby, pairwise, tee
 from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
 from typing import IO
@@ -32,12 +32,15 @@ class EvalRow:
     Attributes:
         tokens: The input token IDs.
         labels: A copy of `tokens`, with `IGNORED_LABEL` at positions excluded from the loss.
-        question: The prompt, or the message before the first answer. Empty for plain text.
+        questions: For each answer, the prompt or the message before it, if that is known.
+        sources: For each consecutive part of `tokens`, the number of the chat, completion or
+            document that it is from, and its length. Only windows of text have several parts.
     """
 
     tokens: list[int]
     labels: list[int]
-    question: str
+    questions: Sequence[str]
+    sources: Sequence[tuple[int, int]]
 
     @property
     def has_answer(self) -> bool:
@@ -45,17 +48,46 @@ class EvalRow:
         return self.labels[0] == IGNORED_LABEL
 
     @property
+    def answer_spans(self) -> list[range]:
+        """The positions of each answer's tokens. Plain text has no answers."""
+        return _find_answer_spans(self.labels)
+
+    @property
     def answer_start(self) -> int:
-        """The index of the first token that is included in the loss."""
-        return _count_prompt_tokens(self.labels)
+        """The index of the first answer's first token."""
+        return self.answer_spans[0].start
+
+    @property
+    def question(self) -> str:
+        """The first answer's question, or an empty string."""
+        return next(iter(self.questions), "")
+
+    def split_answers(self) -> Iterator[EvalRow]:
+        """Yields a sequence for each answer, whose prompt has the expected earlier answers."""
+        for index, span in enumerate(self.answer_spans):
+            labels = [IGNORED_LABEL] * span.start + self.labels[span.start : span.stop]
+            sources = [(self.sources[0][0], span.stop)]
+            yield EvalRow(self.tokens[: span.stop], labels, self.questions[index:][:1], sources)
 
 
 @dataclass(frozen=True)
 class EvalRows:
-    """A file-backed iterable of rows. It supports repeated but not concurrent iteration."""
+    """A file-backed iterable of rows. It supports repeated but not concurrent iteration.
+
+    Attributes:
+        file: The serialized sequences.
+        num_sequences: Their number. Some chat templates need a sequence for each answer.
+        num_rows: The number of chats, completions and windows of text.
+        num_sources: An upper bound for the numbers in `EvalRow.sources`.
+        has_text: Whether a sequence is a window of plain text.
+        report: The statistics on the rows that were read.
+    """
 
     file: IO[bytes]
+    num_sequences: int
     num_rows: int
+    num_sources: int
+    has_text: bool
     report: RowReport
 
     def __iter__(self) -> Iterator[EvalRow]:
@@ -100,49 +132,72 @@ def encode_eval_rows(
     """Tokenizes an iterator of rows like `open_eval_rows`, but allows an empty result."""
     encoded = encode_rows(data_rows, encoder, Path(gettempdir()))
     usable = filter_usable(_with_questions(encoded, encoder), report)
-    sequences = pack(usable, replace(encoder, max_length=window_tokens, is_packing=False))
+    sequences = _cut_windows(usable, replace(encoder, max_length=window_tokens, is_packing=False))
     with store_eval_rows(sequences, report) as rows:
         yield rows
 
 
 @contextmanager
 def store_eval_rows(sequences: Iterable[TokenSequence], report: RowReport) -> Iterator[EvalRows]:
-    """Writes encoded rows to a temporary file."""
+    """Writes encoded rows to a temporary file. Without `sources`, each is a source of its own."""
     with TemporaryFile() as file:
-        num_rows = 0
+        num_sequences = num_rows = num_sources = 0
+        has_text = False
         for sequence in sequences:
-            for row in _unpack(sequence):
+            for tokens, labels in _unpack(sequence):
+                sources = sequence.get("sources") or [(num_sources, len(tokens))]
+                row = EvalRow(tokens, labels, sequence.get("questions", ()), sources)
                 file.write(msgpack.packb(vars(row)))
-                num_rows += 1
-        yield EvalRows(file, num_rows, report)
+                num_sequences += 1
+                num_rows += not sequence.get("continues_row")
+                has_text |= sequence.get("is_text", False)
+                num_sources = max(num_sources, sources[-1][0] + 1)
+        yield EvalRows(file, num_sequences, num_rows, num_sources, has_text, report)
 
 
-def _unpack(sequence: TokenSequence) -> Iterator[EvalRow]:
-    """Splits a packed sequence into its rows so that they cannot attend to each other."""
+def _cut_windows(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator[TokenSequence]:
+    """Like `pack`, but adds `sources`. They are cut like the tokens, as a number for each token."""
+
+    def replace_tokens(rows: Iterable[EncodedRow]) -> Iterator[EncodedRow]:
+        number = 0
+        for row in rows:
+            numbered = [{"input_ids": [number] * len(each["labels"])} for each in row.sequences]
+            yield replace(row, sequences=numbered)
+            number += row.ends_document
+
+    rows, copies = tee(rows)
+    numbers = pack(replace_tokens(copies), encoder)
+    for sequence, numbered in zip(pack(rows, encoder), numbers, strict=True):
+        sources = [(number, len(list(run))) for number, run in groupby(numbered["input_ids"])]
+        yield sequence | {"sources": sources, "is_text": "questions" not in sequence}
+
+
+def _unpack(sequence: TokenSequence) -> Iterator[tuple[list[int], list[int]]]:
+    """Yields the tokens and labels of each packed row, so that they cannot attend to each other."""
     tokens, labels = sequence["input_ids"], sequence["labels"]
     lengths = sequence.get("seq_lengths") or [len(tokens)]
     for start, end in pairwise(accumulate(lengths, initial=0)):
-        yield EvalRow(tokens[start:end], labels[start:end], sequence.get("question", ""))
+        yield tokens[start:end], labels[start:end]
 
 
 def _with_questions(
     rows: Iterable[tuple[DataRow, EncodedRow]], encoder: RowEncoder
 ) -> Iterator[tuple[DataRow, EncodedRow]]:
     for row, encoded in rows:
-        for sequence in encoded.sequences:
-            sequence["question"] = _find_question(row, sequence, encoder)
+        for index, sequence in enumerate(encoded.sequences):
+            sequence["continues_row"] = index > 0
+            sequence["questions"] = [
+                _find_question(row, sequence["input_ids"][: span.start], encoder)
+                for span in _find_answer_spans(sequence["labels"])
+            ]
         yield row, encoded
 
 
-def _find_question(row: DataRow, sequence: TokenSequence, encoder: RowEncoder) -> str:
-    """Returns the last user message in a sequence's prompt.
-
-    A multi-turn chat can be encoded as one sequence per answer, each with a different prompt.
-    """
+def _find_question(row: DataRow, prompt_tokens: list[int], encoder: RowEncoder) -> str:
+    """Returns the row's last user message that is in the prompt."""
     questions = row.questions
     if len(questions) < 2:
         return row.question
-    prompt_tokens = sequence["input_ids"][: _count_prompt_tokens(sequence["labels"])]
     prompt = decode(encoder.tokenizer, prompt_tokens)
 
     def end_and_length(question: str) -> tuple[int, int]:
@@ -153,5 +208,8 @@ def _find_question(row: DataRow, sequence: TokenSequence, encoder: RowEncoder) -
     return max(filter(str.strip, prompt_questions), key=end_and_length, default=row.question)
 
 
-def _count_prompt_tokens(labels: Sequence[int]) -> int:
-    return next(index for index, label in enumerate(labels) if label != IGNORED_LABEL)
+def _find_answer_spans(labels: Sequence[int]) -> list[range]:
+    if labels[0] != IGNORED_LABEL:
+        return []
+    lengths = (len(list(run)) for _, run in groupby(labels, IGNORED_LABEL.__eq__))
+    return [range(*bounds) for bounds in pairwise(accumulate(lengths, initial=0))][1::2]

@@ -1,5 +1,8 @@
 """Holds the loss and exact match of each evaluation example (row), and computes their means.
 
+A row is a whole chat, completion or document, however many sequences it was scored in. The turns of
+one chat and the windows of one document are alike, so only rows count as independent samples.
+
 Shapes: R rows.
 """
 
@@ -28,13 +31,14 @@ class Scores:
     Attributes:
         nats_R: The cross entropy in nats, summed over each row's target tokens.
         num_tokens_R: The number of target tokens, meaning tokens included in the training loss.
-        matches_R: 1 if greedy decoding reproduces the target tokens exactly, 0 if it does not,
-            and NaN for plain text.
+        matches_R: The number of answers that greedy decoding reproduces exactly.
+        num_answers_R: The number of answers, which is 0 for plain text.
     """
 
     nats_R: MetricValues
     num_tokens_R: MetricValues
     matches_R: MetricValues
+    num_answers_R: MetricValues
 
     @staticmethod
     def concatenate(parts: Sequence[Scores]) -> Scores:
@@ -43,6 +47,7 @@ class Scores:
             nats_R=np.concatenate([part.nats_R for part in parts]),
             num_tokens_R=np.concatenate([part.num_tokens_R for part in parts]),
             matches_R=np.concatenate([part.matches_R for part in parts]),
+            num_answers_R=np.concatenate([part.num_answers_R for part in parts]),
         )
 
     @property
@@ -52,9 +57,11 @@ class Scores:
 
     @property
     def exact_match(self) -> Estimate | None:
-        """The exact-match accuracy, or None if no row has a reference answer."""
-        matches = self.matches_R[~np.isnan(self.matches_R)]
-        return estimate_ratio(matches, np.ones_like(matches)) if len(matches) else None
+        """The fraction of the answers that match, or None if no row has a reference answer."""
+        has_answer_R = self.num_answers_R > 0
+        if not has_answer_R.any():
+            return None
+        return estimate_ratio(self.matches_R[has_answer_R], self.num_answers_R[has_answer_R])
 
     def metrics(self) -> dict[str, float]:
         """Returns the mean "loss", plus "exact_match" if any row has a reference answer."""
@@ -69,6 +76,7 @@ class Scores:
             nats_R=self.nats_R - other.nats_R,
             num_tokens_R=self.num_tokens_R,
             matches_R=self.matches_R - other.matches_R,
+            num_answers_R=self.num_answers_R,
         )
 
 

@@ -3,7 +3,7 @@
 Greedy decoding reproduces a reference answer if and only if every target token is the argmax under
 teacher forcing, so a single forward pass yields both metrics.
 
-Shapes: R rows, B batch size, T tokens, A target tokens per row, V vocabulary size.
+Shapes: R rows, B batch size, T tokens, A target tokens per sequence, V vocabulary size.
 """
 
 import math
@@ -26,7 +26,7 @@ lazy from decentra.models.hf.types import Model
 BATCH_TOKENS = 512  # includes padding; the logits use 0.5 GB with the largest vocabularies
 SORTED_TOKENS = 1 << 16  # rows are sorted by length in groups of this many tokens to reduce padding
 
-_NumberedRow = tuple[int, EvalRow]
+_Metrics = tuple[float, int, int, int]  # One value for each field of `Scores`.
 
 
 def score_rows(model: Model, rows: EvalRows, label: str = "scoring") -> Scores:
@@ -41,22 +41,23 @@ def score_rows(model: Model, rows: EvalRows, label: str = "scoring") -> Scores:
         ConfigError: If a token ID is outside the model's vocabulary.
         TrainingError: If the loss is not finite.
     """
-    metrics_R3 = np.empty((rows.num_rows, 3))
+    metrics_R4 = np.zeros((rows.num_sources, 4))
     num_scored = 0
     with activity.step(label):
         for batch in _batches(rows, BATCH_TOKENS):
-            activity.set_progress(f"{num_scored} of {rows.num_rows} rows")
-            numbers, batch_rows = zip(*batch, strict=True)
-            metrics_R3[list(numbers)] = _score_batch(model, batch_rows)
+            activity.set_progress(f"{num_scored} of {rows.num_sequences} sequences")
+            for source, metrics in _score_batch(model, batch):
+                metrics_R4[source] += metrics
             num_scored += len(batch)
-    return Scores(*metrics_R3.T)
+    scores_R4 = metrics_R4[metrics_R4[:, 1] > 0]
+    return Scores(*scores_R4.T)
 
 
-def _batches(rows: Iterable[EvalRow], max_tokens: int) -> Iterator[list[_NumberedRow]]:
-    def get_length(numbered: _NumberedRow) -> int:
-        return len(numbered[1].tokens)
+def _batches(rows: Iterable[EvalRow], max_tokens: int) -> Iterator[list[EvalRow]]:
+    def get_length(row: EvalRow) -> int:
+        return len(row.tokens)
 
-    for group in make_batches(enumerate(rows), get_length, SORTED_TOKENS):
+    for group in make_batches(rows, get_length, SORTED_TOKENS):
         group.sort(key=get_length, reverse=True)
         while group:
             batch_size = max(1, max_tokens // get_length(group[0]))
@@ -65,8 +66,8 @@ def _batches(rows: Iterable[EvalRow], max_tokens: int) -> Iterator[list[_Numbere
 
 
 @torch.no_grad()
-def _score_batch(model: Model, rows: Sequence[EvalRow]) -> list[tuple[float, int, float]]:
-    """Returns the summed loss, target token count and exact match of each row.
+def _score_batch(model: Model, rows: Sequence[EvalRow]) -> Iterator[tuple[int, _Metrics]]:
+    """Yields the metrics of each part of the sequences, with the number of its source row.
 
     Rows are padded on the right, so a causal model does not need an attention mask.
     """
@@ -75,15 +76,23 @@ def _score_batch(model: Model, rows: Sequence[EvalRow]) -> list[tuple[float, int
     tokens_BT = tokens_BT.to(model.device)
     logits_BTV = model(input_ids=tokens_BT, use_cache=False).logits
 
-    metrics = []
     for row, logits_TV in zip(rows, logits_BTV, strict=True):
         targets_T = torch.tensor(row.labels[1:], device=logits_TV.device)
         is_target_T = targets_T != IGNORED_LABEL
         targets_A = targets_T[is_target_T]
         logits_AV = logits_TV[: len(targets_T)][is_target_T].float()
-        nats = float(F.cross_entropy(logits_AV, targets_A, reduction="sum"))
-        if not math.isfinite(nats):
+        nats_A = F.cross_entropy(logits_AV, targets_A, reduction="none").cpu().double()
+        if not math.isfinite(nats := float(nats_A.sum())):
             raise TrainingError(f"the model's loss is {nats}; its training may have diverged")
-        is_match = torch.equal(logits_AV.argmax(dim=-1), targets_A)
-        metrics.append((nats, len(targets_A), float(is_match) if row.has_answer else math.nan))
-    return metrics
+
+        if row.has_answer:
+            is_right_A = (logits_AV.argmax(dim=-1) == targets_A).cpu()
+            answers = is_right_A.split([len(span) for span in row.answer_spans])
+            num_matches = sum(bool(answer.all()) for answer in answers)
+            yield row.sources[0][0], (nats, len(nats_A), num_matches, len(answers))
+            continue
+        start = -1  # The first token is not predicted.
+        for source, num_tokens in row.sources:
+            part = nats_A[max(0, start) : start + num_tokens]
+            yield source, (float(part.sum()), len(part), 0, 0)
+            start += num_tokens

@@ -208,3 +208,45 @@ def test_rows_are_read_as_the_run_read_them(tmp_path: Path) -> None:
     command = ("eval", tmp_path / "model", "--data", data, "--no-base", "--examples", "0", "--json")
     assert decentra(*command).json["num_left_out"] == 1
     assert decentra(*command, "--sft", "max_length=100").json["num_left_out"] == 0
+
+
+REWRITING = (
+    "{% for m in messages %}{{ m.role }}: {{ m.content }}<|eot|>"
+    "{{ '(old)' if m.role == 'user' and loop.revindex > 2 }}{% endfor %}"
+    "{{ 'assistant: ' if add_generation_prompt }}"
+)
+
+
+@pytest.mark.parametrize("kind", ["chats", "rewritten chats", "documents"])
+def test_the_standard_error_is_over_whole_chats_and_documents(kind: str, tmp_path: Path) -> None:
+    model = shutil.copytree("base", tmp_path / "model")
+    if kind == "rewritten chats":
+        (model / "chat_template.jinja").write_text(REWRITING)
+    rows = [{"messages": chat("Who?", letter * 9)["messages"] * 4} for letter in "akqz"]
+    if kind == "documents":
+        rows = [{"text": letter * 63} for letter in "akqz"]
+    files = [write_jsonl(tmp_path / f"{n}.jsonl", [row]) for n, row in enumerate(rows)]
+    command = ("eval", model, "--json", "--sft=max_length=16" if "text" in rows[0] else "--chrf")
+    result = decentra(*command, *(f"--data={file}" for file in files)).json
+
+    losses = [record["loss"] for record in result["results"]]
+    assert result["loss_se"] == pytest.approx(stdev(losses) / 2, rel=1e-3)
+    assert {record["loss_se"] for record in result["results"]} == {None}
+    assert "text" in rows[0] or result["num_rows"] == 4
+    together = decentra(*command, "--data", write_jsonl(tmp_path / "all.jsonl", rows)).json
+    assert together["loss_se"] == pytest.approx(result["loss_se"], rel=0.2)
+
+
+def test_each_answer_of_a_chat_is_matched_and_generated(tmp_path: Path) -> None:
+    turns = chat(*FACTS[1])["messages"] + chat("Who rows?", "Olaf")["messages"]
+    data = write_jsonl(tmp_path / "turns.jsonl", [{"messages": turns}])
+    result = decentra("eval", "tuned", "--data", data, "--no-base", "--json").json
+    assert result["exact_match"] == 0.5
+    assert [example["question"] for example in result["examples"]] == [FACTS[1][0], "Who rows?"]
+
+
+def test_plain_text_has_the_default_windows_of_training(tmp_path: Path) -> None:
+    data = write_jsonl(tmp_path / "text.jsonl", [{"text": "The bees swarmed. " * 150}])
+    command = ("eval", "tuned", "--data", data, "--no-base", "--json")
+    assert decentra(*command).json == decentra(*command, "--sft=max_length=1024").json
+    assert decentra(*command).json != decentra(*command, "--sft=max_length=128").json

@@ -1,15 +1,18 @@
 """`decentra model merge` is exact for adapters, and loses nothing that came with its sources."""
 
 import json
+import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import torch
 import transformers
+from safetensors.torch import load_file, save_file
 
 from decentra.hub.files import read_json
 from decentra.models.hf.card import read_licence
+from decentra.models.hf.row_arguments import write_row_arguments
 from decentra.modular.regmean import merge_layer, regmean
 from decentra.modular.sources import open_checkpoints, open_sources
 from tests.support.chats import chat, write_jsonl
@@ -151,3 +154,40 @@ def test_what_would_be_silently_wrong_is_refused(tmp_path: Path) -> None:
     for method in ("task_arithmetic", "ties"):
         decentra(*merge, ben, "--method", method, "--scale=1e300").refused(5, "not finite")
     assert not (tmp_path / "out").exists()
+
+
+def test_tensors_that_transformers_does_not_load_are_kept(tmp_path: Path) -> None:
+    base, anna, _ = make_owners(tmp_path)
+    plain = shutil.copytree(base, tmp_path / "plain")
+    other = shutil.copytree(base, tmp_path / "other")
+    names = ("mtp.fc.weight", "model.layers.2.eh_proj.weight")
+    for folder, value in {base: 1.0, other: 3.0}.items():
+        file = folder / "model.safetensors"
+        tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}
+        extras = {name: torch.full((2, 2), value) for name in names}
+        save_file(tensors | extras, file, {"format": "pt"})
+
+    def read(*words: object) -> dict[str, float]:
+        target = tmp_path / f"output-{len(list(tmp_path.iterdir()))}"
+        run_command("model", *(target if word == "OUT" else word for word in words))
+        tensors = load_file(next(target.glob("*.safetensors")))
+        return {name: float(each[0, 0]) for name, each in tensors.items() if each.shape == (2, 2)}
+
+    assert read("merge", "OUT", anna, "--whole") == dict.fromkeys(names, 1.0)
+    assert read("merge", "OUT", base, other) == dict.fromkeys(names, 2.0)
+    assert read("merge", "OUT", plain, other) == dict.fromkeys(names, 3.0)
+    assert read("merge", "OUT", plain, "--base", base, "--method=ties") == dict.fromkeys(names, 1.0)
+    sliced = read("slice", base, "OUT", "--layers=1")
+    assert sliced.keys() == {"mtp.fc.weight", "model.layers.1.eh_proj.weight"}
+
+
+@pytest.mark.slow
+def test_each_source_is_compared_with_the_merge_on_its_own_windows(tmp_path: Path) -> None:
+    _, anna, ben = make_owners(tmp_path)
+    write_row_arguments(ben, {"max_length": 16})
+    data = write_jsonl(tmp_path / "text.jsonl", [{"text": "The bees swarmed. " * 30}])
+    report = run_command("model", "merge", tmp_path / "both", anna, ben, "--eval-data", data)
+    for owner, folder in zip(report["owners"], (anna, ben), strict=True):
+        alone = run_command("eval", folder, "--data", data)
+        assert owner["own"]["loss"] == pytest.approx(alone["loss"])
+        assert owner["base"]["loss"] == pytest.approx(alone["base"]["loss"])

@@ -24,7 +24,8 @@ def test_a_layer_is_the_least_squares_fit_of_the_paper() -> None:
 
 def test_routing_is_advised_if_the_answers_are_lost_although_the_loss_is_kept() -> None:
     def scores(loss: float, num_right: int) -> Scores:
-        return Scores(np.full(100, loss), np.ones(100), (np.arange(100) < num_right).astype(float))
+        matches_R = (np.arange(100) < num_right).astype(float)
+        return Scores(np.full(100, loss), np.ones(100), matches_R, np.ones(100))
 
     served = OwnerScores("anna", scores(8, 0), scores(0.1, 90), scores(0.2, 85))
     failed = OwnerScores("ben", scores(8, 0), scores(0.1, 90), scores(0.9, 30))
