@@ -44,8 +44,9 @@ from decentra.hub.download import download_weights, resolve_model
 from decentra.hub.sanitiser import PARENTS_FILE
 from decentra.models.ancestry.record import Ancestry
 from decentra.models.hf.architecture import count_positions, limit_length
-from decentra.models.hf.attention import check_can_pack, read_eager_attention
+from decentra.models.hf.attention import read_eager_attention
 from decentra.models.hf.meta_model import build_meta_model, load_model_config
+from decentra.models.hf.packed_rows import check_can_pack
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, find_tokenizer_differences, load_tokenizer
 from decentra.protocol.auth.invite import is_invite
 from decentra.runs.cache import (
@@ -57,6 +58,7 @@ from decentra.runs.cache import (
 )
 from decentra.runs.chats import check_allows_chats, read_unlearnable
 from decentra.runs.loading import (
+    DTYPES,
     add_run_adapter,
     has_explicit_precision,
     load_run_model,
@@ -401,7 +403,7 @@ class Run:
         )
         plan = plan_process(self.manifest, request)
         if _needs_row_isolation(rows, arguments):
-            check_can_pack(build_meta_model(load_model_config(self.folder)), plan.device)
+            check_can_pack(load_model_config(self.folder), plan.device, DTYPES[plan.precision])
         return plan
 
     def _required_checkpointing(self, overrides: Mapping[str, Any]) -> bool | None:

@@ -1,19 +1,16 @@
-"""Keeps transformers' attention layers on fast kernels, and rejects inputs that they cannot take.
+"""Keeps transformers' attention layers on fast kernels.
 
 Shapes: B batch, T tokens.
 """
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
 lazy from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
-lazy from transformers.utils.import_utils import is_causal_conv1d_available
 
-from decentra.errors import ConfigError
 from decentra.models.hf import transformers_internals
 from decentra.models.hf.meta_model import load_model_config
 
@@ -63,20 +60,3 @@ def is_right_padded(batch: Mapping[str, Tensor]) -> bool:
     if mask_BT is None or mask_BT.ndim != 2 or "position_ids" in batch:
         return False
     return not (mask_BT[:, 1:] > mask_BT[:, :-1]).any()
-
-
-def check_can_pack(meta_model: nn.Module, device: str) -> None:
-    """Raises ConfigError if the model cannot keep packed sequences apart on this device.
-
-    Linear attention, Mamba and similar layers begin with a convolution over tokens. Only the kernel
-    of the causal-conv1d package stops it at the boundaries between sequences.
-    """
-    sources = {type(layer).__module__ for layer in meta_model.modules()}
-    if not any(hasattr(import_module(source), "causal_conv1d_fn") for source in sources):
-        return
-    if not (device.startswith("cuda") and is_causal_conv1d_available()):
-        raise ConfigError(
-            f"{type(meta_model).__name__} has recurrent or convolutional layers, which can keep "
-            "packed rows apart only on a GPU with the package causal-conv1d. Install that package, "
-            "or pass --sft packing=false"
-        )

@@ -1,12 +1,10 @@
-"""Masks of padded rows, and packed rows in hybrid models."""
+"""Masks of padded rows."""
 
-import pytest
 import torch
 import transformers
 from transformers import masking_utils
 
-from decentra.errors import ConfigError
-from decentra.models.hf.attention import check_can_pack, skip_padding_mask
+from decentra.models.hf.attention import skip_padding_mask
 from decentra.models.hf.meta_model import build_meta_model
 
 SHAPE = {
@@ -27,11 +25,3 @@ def test_right_padding_needs_neither_a_mask_nor_a_device_sync() -> None:
     with skip_padding_mask(model, batch):
         assert model(**inputs, use_cache=False).logits.shape == (1, 3, 16)
     assert masking_utils.find_packed_sequence_indices(torch.tensor([[0, 1, 0]])) is not None
-
-
-def test_only_a_hybrid_needs_a_kernel_for_packed_rows() -> None:
-    check_can_pack(build_meta_model(transformers.LlamaConfig(**SHAPE)), "cpu")
-    layer_types = ["linear_attention", "full_attention"]
-    hybrid = build_meta_model(transformers.Qwen3_5TextConfig(**SHAPE, layer_types=layer_types))
-    with pytest.raises(ConfigError, match="packing=false"):
-        check_can_pack(hybrid, "cpu")
