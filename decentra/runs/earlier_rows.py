@@ -21,13 +21,17 @@ FIRST_FORMAT_WITH_EARLIER_ROWS = 15
 WAIVER = "--accept-forgetting"
 
 
-def check_earlier_rows(manifest: Manifest, folder: Path, peer: PeerConfig) -> None:
+def check_earlier_rows(
+    manifest: Manifest, folder: Path, peer: PeerConfig, *, is_alone: bool = False
+) -> None:
     """Checks that a peer trains on its rows of the earlier versions again, or has waived that.
 
     Args:
         manifest: The run's manifest.
         folder: The folder with the run's files.
         peer: The peer's settings.
+        is_alone: Whether this is `decentra train`. No other peer has the earlier rows then, so a
+            version counts as the user's own unless the names show that it is somebody else's.
 
     Raises:
         ConfigError: The peer has trained an ancestor of the model, and leaves those rows out.
@@ -39,13 +43,16 @@ def check_earlier_rows(manifest: Manifest, folder: Path, peer: PeerConfig) -> No
     trained = [
         version
         for version in parents.versions
-        if _has_trained(peer, version) and not version.has_public_data
+        if not version.has_public_data
+        and (_has_trained(peer, version) or (is_alone and _may_be_own(peer, version)))
     ]
     if not trained:
         return
+    is_certain = _has_trained(peer, trained[-1])
+    subject = f"{peer.name or 'This peer'} has" if is_certain else "You may have"
     introduction = (
-        f"{peer.name or 'This peer'} has trained '{trained[-1].name}', an earlier version of this "
-        "model. Without those rows, the model forgets much of what it learned from them."
+        f"{subject} trained '{trained[-1].name}', an earlier version of this model. Without those "
+        "rows, the model forgets much of what it learned from them."
     )
     locations = [location for earlier_set in peer.earlier for location in earlier_set.data]
     if not locations:
@@ -73,6 +80,11 @@ def _has_trained(peer: PeerConfig, version: Version) -> bool:
     except ConfigError:  # it has not joined that run from here
         return False
     return version.has_contributor(pseudonym(key.peer_id))
+
+
+def _may_be_own(peer: PeerConfig, version: Version) -> bool:
+    is_trained = version.origin in ("train", "run")
+    return is_trained and (not peer.name or version.is_unattributed)
 
 
 def _contains(outer: str | Path, inner: str | Path) -> bool:

@@ -109,7 +109,7 @@ def train_standalone(
         source = _create_run_once(workspace, name, recipe)
         with open_run(source.root) as run, wrap_libraries():
             manifest = run.manifest
-            check_earlier_rows(manifest, run.folder, peer)
+            check_earlier_rows(manifest, run.folder, peer, is_alone=True)
             sft = peer.sft | {"seed": manifest.seed % NUM_TRAINER_SEEDS}
             if needs_output_dir(sft):  # Logs name this machine, so they stay out of the model.
                 sft.setdefault("output_dir", f"{target.resolve()}-logs")

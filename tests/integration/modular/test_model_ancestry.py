@@ -133,7 +133,7 @@ def test_the_ancestry_of_a_hub_model_is_checked_without_its_weights(
         assert column(report, "origin") == ["base", "train", "merge"]
         assert hub.sent_bytes == 0
         data = write_jsonl(Path("rows.jsonl"), [chat("hive?", "lazy dog")])
-        run_command("train", "ben", "--model", NAME, "--data", data, "--epochs", "1")
+        run_command("train", "ben", "--model", NAME, "--data", data, "--epochs=1", "--name=ben")
         commands = run_command("show", "ben", "--without", "anna")["without"]["commands"]
     assert "--model ./base" in commands[0]
     assert column(run_command("show", "ben"), "hub") == [None, None, f"{NAME}@{COMMIT}", None]

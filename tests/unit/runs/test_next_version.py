@@ -1,5 +1,7 @@
 """What a run takes over from the previous version, and what it asks of that version's peers."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 import transformers
@@ -94,6 +96,22 @@ def test_a_peer_without_a_name_is_recognised_by_its_key_of_the_earlier_run(tmp_p
     save_key(folder / KEY_FILE, KEY)
     with pytest.raises(ConfigError, match="This peer has trained 'v1'"):
         check(tmp_path, name=None)
+
+
+@pytest.mark.parametrize(
+    ("trainer", "name", "is_asked"),
+    [(None, None, True), (None, "ada", True), ("ada", None, True), ("ada", "ben", False)],
+)
+def test_train_asks_unless_the_names_show_another_contributor(trainer, name, is_asked, tmp_path):
+    version = Version(
+        origin="train", name="v1", contributors=(trainer or "v1",), is_unattributed=not trainer
+    )
+    (tmp_path / PARENTS_FILE).write_bytes(Ancestry((version,)).to_bytes())
+    manifest = Manifest(name="v2", files={PARENTS_FILE: (fake_digest("parents"),)})
+    peer = PeerConfig(name=name, data=("new.jsonl",))
+    check_earlier_rows(manifest, tmp_path, peer)
+    with pytest.raises(ConfigError, match="may have trained 'v1'") if is_asked else nullcontext():
+        check_earlier_rows(manifest, tmp_path, peer, is_alone=True)
 
 
 def test_a_custom_run_has_the_licence_and_the_step_size_of_its_pretrained_model(tmp_path):
