@@ -8,7 +8,7 @@ lazy from decentra.simulation.own_model import simulate
 lazy from decentra.swarm.callback import SwarmCallback
 lazy from decentra.swarm.swarm import Swarm
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 __all__ = ["Router", "SidecarOptions", "Swarm", "SwarmCallback", "simulate"]
 
 # These calls run at import time because every decentra process imports this module before it

@@ -11,7 +11,6 @@ MAX_NAME_LENGTH = 200
 MAX_PROMPT_COLUMNS = 16
 MAX_IGNORED_KEYS = 64
 ALL_KEYS = "*"
-FIRST_FORMAT_WITH_ROW_OPTIONS = 15
 
 ColumnName = Annotated[str, Field(min_length=1, max_length=MAX_NAME_LENGTH)]
 

@@ -49,7 +49,11 @@ class Feature(Enum):
     # Earlier, a peer of an asynchronous run could report its first loss as the initial one.
     TRUE_INITIAL_LOSSES = "true initial losses"
     ROW_OPTIONS = "options in --columns"
+    # Peers of earlier runs may upgrade in mid-run, and must continue with the same command.
     EARLIER_ROWS = "check for the rows of earlier versions"
+
+    # Earlier, the chat template could drop the tools of a public dataset's rows.
+    REQUIRED_TOOLS = "check for a row's tools"
 
 
 # Each supported format, with the features that it adds to those of the formats before it.
@@ -76,6 +80,7 @@ FORMATS: Mapping[int, tuple[Feature, ...]] = {
         Feature.ROW_OPTIONS,
         Feature.EARLIER_ROWS,
     ),
+    16: (Feature.REQUIRED_TOOLS,),
 }
 SUPPORTED_FORMATS = tuple(FORMATS)
 CURRENT_FORMAT = max(FORMATS)  # The format of new runs.

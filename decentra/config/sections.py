@@ -87,6 +87,11 @@ class ModelSize(FrozenConfig):
     num_layers: Count = Field(1, ge=1)
     hidden_size: Count = Field(0, ge=0)
     num_heads: Count = Field(0, ge=0, description="number of attention heads per layer")
+    has_eager_attention: bool = Field(
+        False,
+        description="whether the model lacks fused attention, and so stores its attention scores",
+        exclude_if=lambda value: not value,
+    )
     vocab_size: Count = Field(256, ge=2)
     layer_activations: Count = Field(
         0, ge=0, description="number of activation values per token and layer"

@@ -13,7 +13,7 @@ but not the validation split.
 A peer's own data is read by `data/readers/`, checked for credentials (`data/credentials.py`), and
 tokenized in resource-limited subprocesses (`train/rows/batches.py`). Two rules make a model learn
 what its rows say. A chat is parsed against typed schemas, and each key that has a value is
-converted, harmless or used by the chat template (`data/message_schemas.py`, `data/chats.py`). Each
+converted, harmless or used by the chat template (`data/chats/`, `data/context.py`). Each
 rendered answer is then checked against its message (`train/rows/verification.py`). A row that fails
 a check keeps its place in the validation split (`data/skipping.py`).
 

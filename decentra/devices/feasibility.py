@@ -55,8 +55,11 @@ def find_problems(manifest: Manifest) -> list[str]:
 
 
 def _smallest_workload(manifest: Manifest, num_experts: int) -> footprint.Workload:
+    is_eager = manifest.model.size.has_eager_attention
     return footprint.Workload(
         num_experts,
+        scores_per_token=manifest.max_length if is_eager else 0,
+        has_eager_attention=is_eager,
         step_tokens=manifest.max_length,
         bits=min(allowed_bits(manifest, PlanRequest(), has_accelerator=True)),
         place="host",

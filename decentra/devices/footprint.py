@@ -5,7 +5,7 @@ holds its own copy of the global model. In a mixture of experts (MoE), a peer ma
 subset of the experts and keep the other experts frozen.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from decentra.config import Manifest, ModelSize
@@ -117,13 +117,15 @@ def default_batch(manifest: Manifest) -> tuple[int, int]:
 def default_workload(manifest: Manifest, bits: int = 32) -> Workload:
     """Returns the workload of a CPU peer with default settings and full-length sequences."""
     batch_size, length = default_batch(manifest)
-    step_tokens = batch_size * length
+    workload = Workload(manifest.experts_per_peer, batch_size * length, bits)
+    if manifest.model.size.has_eager_attention:
+        workload = replace(workload, scores_per_token=length, has_eager_attention=True)
     if not manifest.model.is_pretrained:
-        return Workload(manifest.experts_per_peer, step_tokens, bits)
+        return workload
     possible_bits = manifest.model.size.possible_bits
     if possible_bits and bits not in possible_bits:
         bits = possible_bits[0]
-    return Workload(manifest.experts_per_peer, step_tokens, bits, is_checkpointed=True)
+    return replace(workload, bits=bits, is_checkpointed=True)
 
 
 def activation_bytes(manifest: Manifest, workload: Workload) -> float:

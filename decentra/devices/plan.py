@@ -44,7 +44,6 @@ from decentra.devices.footprint import (
 )
 from decentra.devices.forecast import USABLE_DEVICE_FRACTION
 from decentra.errors import ConfigError, NotEnoughMemory
-from decentra.models.hf.attention import has_eager_attention
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import format_gib
 
@@ -87,8 +86,8 @@ class PlanRequest:
         bits: Bit width of frozen weights. This overrides the run's setting and is used even if
             the model is not expected to fit in memory.
         precision: Compute dtype for matrix multiplications.
-        has_eager_attention: Whether the model computes attention without SDPA. By default, this is
-            known only if the manifest has the model's configuration.
+        has_eager_attention: Whether the model computes attention without SDPA, even if its
+            manifest, like those before format 16, does not say so.
         num_experts: Number of experts that this peer trains.
         batch_size: Number of examples per rank and step.
         length: Maximum sequence length in tokens.
@@ -105,7 +104,7 @@ class PlanRequest:
     device: str = "auto"
     bits: int | None = None
     precision: Precision | None = None
-    has_eager_attention: bool | None = None
+    has_eager_attention: bool = False
     num_experts: int | None = None
     batch_size: int | None = None
     length: int | None = None
@@ -407,9 +406,7 @@ def _complete(
     precision = choose_precision(accelerators)
     if not accelerators and machine.cpu_has_bf16 and is_wide and not wants_32_bits:
         precision = "bf16"
-    is_eager = request.has_eager_attention
-    if is_eager is None and (model_type := manifest.model.config.get("model_type")):
-        is_eager = has_eager_attention(str(model_type))
+    is_eager = request.has_eager_attention or manifest.model.size.has_eager_attention
     return replace(request, precision=request.precision or precision, has_eager_attention=is_eager)
 
 
@@ -442,7 +439,7 @@ def _candidates(
         batch_size * length,
         has_accelerator=bool(accelerators),
         precision=request.precision,
-        has_eager_attention=bool(request.has_eager_attention),
+        has_eager_attention=request.has_eager_attention,
         num_local_ranks=request.num_local_ranks or len(accelerators) or num_ranks,
         scores_per_token=0 if has_fused_attention else length,
         is_compiled=compiles_by_default(manifest, devices) if is_compiled is None else is_compiled,

@@ -13,6 +13,7 @@ lazy from transformers import PreTrainedConfig, PreTrainedModel
 
 from decentra.config import ModelSize
 from decentra.ids import DENSE, ModuleId, expert_module
+from decentra.models.hf import transformers_internals
 from decentra.models.hf.architecture import get_embedding
 from decentra.models.hf.meta_model import count_parameters
 from decentra.models.hf.quantization import is_dequantized, possible_bits, saved_quantization
@@ -89,6 +90,7 @@ def measure_model_size(meta_model: PreTrainedModel, *, with_experts: bool = True
         num_layers=num_layers,
         hidden_size=hidden_size,
         num_heads=num_heads if isinstance(num_heads, int) else 0,
+        has_eager_attention=not transformers_internals.supports_sdpa(meta_model),
         vocab_size=vocab_size,
         layer_activations=activations // num_layers + NORM_COPIES * hidden_size,
         possible_bits=() if expert_parameters else possible_bits(meta_model.config),

@@ -7,6 +7,7 @@ has those rows can prevent that, and the run's ancestry shows who that is.
 from pathlib import Path
 
 from decentra.config import Manifest, PeerConfig
+from decentra.config.formats import Feature
 from decentra.data.files import split_location
 from decentra.errors import ConfigError
 from decentra.hub.sanitiser import PARENTS_FILE
@@ -16,8 +17,6 @@ from decentra.protocol.names import pseudonym
 from decentra.runs.cache import peers_folder
 from decentra.runs.peer_state import KEY_FILE
 
-# Peers of earlier runs may upgrade in mid-run, and must be able to continue with the same command.
-FIRST_FORMAT_WITH_EARLIER_ROWS = 15
 WAIVER = "--accept-forgetting"
 
 
@@ -36,7 +35,7 @@ def check_earlier_rows(
     Raises:
         ConfigError: The peer has trained an ancestor of the model, and leaves those rows out.
     """
-    is_checked = manifest.format >= FIRST_FORMAT_WITH_EARLIER_ROWS and not peer.accept_forgetting
+    is_checked = manifest.has(Feature.EARLIER_ROWS) and not peer.accept_forgetting
     if not (is_checked and PARENTS_FILE in manifest.files and peer.data):
         return
     parents = Ancestry.parse((folder / PARENTS_FILE).read_bytes(), f"the run's {PARENTS_FILE}")

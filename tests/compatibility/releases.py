@@ -17,7 +17,7 @@ from tests.support.processes import Command, LocalCluster
 
 HERE = Path(__file__).parent
 # The commit that released each format.
-RELEASES = {11: "98c18f43", 13: "0c571db1", 14: "80b2d0c6", 15: "ee4934ab"}
+RELEASES = {11: "98c18f43", 13: "0c571db1", 14: "80b2d0c6", 15: "821ea0da"}
 LOOP_SCRIPT = HERE / "loop.py"
 
 

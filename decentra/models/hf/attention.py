@@ -9,23 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
-lazy from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
+lazy from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 
 from decentra.models.hf import transformers_internals
 from decentra.models.hf.meta_model import load_model_config
 
 
-def has_eager_attention(model_type: str) -> bool:
-    """Returns whether a family lacks SDPA, and so stores its attention scores on every device."""
-    if model_type not in CONFIG_MAPPING:
-        return False
-    model_class = MODEL_FOR_CAUSAL_LM_MAPPING.get(CONFIG_MAPPING[model_type], None)
-    return model_class is not None and not transformers_internals.supports_sdpa(model_class)
-
-
 def read_eager_attention(folder: Path) -> bool:
-    """Returns `has_eager_attention` for the model whose configuration is in `folder`."""
-    return has_eager_attention(load_model_config(folder).model_type)
+    """Returns whether a folder's model lacks SDPA, and so stores its attention scores."""
+    model_class = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(load_model_config(folder)), None)
+    return model_class is not None and not transformers_internals.supports_sdpa(model_class)
 
 
 @contextmanager

@@ -9,9 +9,8 @@ import secrets
 from contextlib import closing
 
 from decentra.config import DatasetSpec, Manifest
-from decentra.config.columns import FIRST_FORMAT_WITH_ROW_OPTIONS
 from decentra.config.dataset import NUM_SEEDS
-from decentra.config.formats import describe_missing_feature
+from decentra.config.formats import Feature
 from decentra.data.held_out import encode_held_out
 from decentra.data.normalize import DataRow
 from decentra.data.public import DatasetReader, locate, sample_ranges
@@ -48,8 +47,11 @@ def prepare_later_dataset(dataset_spec: DatasetSpec, manifest: Manifest) -> Data
         DataError: If the rows cannot be downloaded, or no sampled row is usable for training.
     """
     columns = dataset_spec.column_map
-    if columns and columns.has_options and manifest.format < FIRST_FORMAT_WITH_ROW_OPTIONS:
-        reason = describe_missing_feature("options in --columns", manifest.format)
+    if (
+        columns
+        and columns.has_options
+        and (reason := manifest.describe_missing(Feature.ROW_OPTIONS))
+    ):
         raise ConfigError(f"{reason}. Omit ignore, nulls and bad_rows")
     changes = {"seed": secrets.randbelow(NUM_SEEDS), "num_held_out_rows": 0}
     dataset = DatasetSpec.model_validate(dataset_spec.model_dump() | changes)

@@ -18,8 +18,9 @@ from functools import partial
 from typing import Any
 
 from decentra.config import ColumnMap
-from decentra.config.columns import ALL_KEYS, FIRST_FORMAT_WITH_ROW_OPTIONS, skips_bad_rows
+from decentra.config.columns import ALL_KEYS, skips_bad_rows
 from decentra.config.dataset import MAX_HELD_OUT_ROWS, DatasetSpec
+from decentra.config.formats import Feature
 from decentra.config.prompt_format import PromptFormat, most_common_format
 from decentra.config.stages import list_datasets
 from decentra.data.held_out import HeldOutFilter, decode_held_out
@@ -59,7 +60,6 @@ LENGTH_MARGIN = 2
 # not stop a run, but the peer stops if it skips more than both of these limits.
 MAX_LONG_ROWS = 5
 MAX_LONG_FRACTION = 0.01
-FIRST_FORMAT_THAT_NEEDS_TOOLS = 16  # In earlier runs, the chat template may drop a row's tools.
 READY_POLL_S = 0.05  # Poll timeout for rows. The trainer handles sidecar requests between polls.
 
 
@@ -160,9 +160,9 @@ class PublicRows:
         """Returns a dataset's `--columns`, with the options that an older run cannot add."""
         columns = dataset.column_map or ColumnMap()
         options: dict[str, Any] = {}
-        if self._manifest.format < FIRST_FORMAT_WITH_ROW_OPTIONS:
+        if not self._manifest.has(Feature.ROW_OPTIONS):
             options = {"ignore": (ALL_KEYS,), "nulls": "drop", "bad_rows": "skip"}
-        elif self._manifest.format < FIRST_FORMAT_THAT_NEEDS_TOOLS:
+        elif not self._manifest.has(Feature.REQUIRED_TOOLS):
             options = {"ignore": (*columns.ignore, "tools")}
         return columns.model_copy(update=options)
 

@@ -4,6 +4,7 @@ import math
 from dataclasses import replace
 
 import pytest
+import transformers
 
 from decentra.config import Manifest, ModelSize, ModelSpec
 from decentra.config.manifest import ADAPTER
@@ -13,6 +14,8 @@ from decentra.devices.forecast import USABLE_DEVICE_FRACTION
 from decentra.devices.plan import DevicePlan, Machine, PlanRequest, needs_single_rank, plan_device
 from decentra.devices.run_forecast import gpu_step_s
 from decentra.errors import ConfigError
+from decentra.models.hf.meta_model import build_meta_model
+from decentra.models.size import measure_model_size
 from decentra.runtime.devices import Accelerator, narrowed_visibility
 from decentra.runtime.units import GIB
 
@@ -358,7 +361,10 @@ def test_fp32_on_a_gpu_is_planned_with_its_larger_weights() -> None:
 @pytest.mark.parametrize(("family", "is_eager"), [("gpt_oss", True), ("qwen3_moe", False)])
 def test_a_family_without_sdpa_stores_its_scores(machine: str, family: str, is_eager: bool) -> None:
     run = llama(0.6, 8, 1024, is_adapter=True)
-    model = run.model.model_copy(update={"config": {"model_type": family}})
+    config = transformers.AutoConfig.for_model(family, num_hidden_layers=1)
+    size = measure_model_size(build_meta_model(config), with_experts=False)
+    size = run.model.size.model_copy(update={"has_eager_attention": size.has_eager_attention})
+    model = run.model.model_copy(update={"size": size})
     plan = plan_device(MACHINES[machine], run.model_copy(update={"model": model}), PlanRequest())
     assert bool(plan.workload.scores_per_token) == is_eager
 
