@@ -23,9 +23,9 @@ from decentra.data.normalize import (
     read_row,
 )
 from decentra.data.skipping import UnusableRow
-from decentra.data.values import iter_leaves, parse_if_json
+from decentra.data.values import is_empty, iter_leaves, parse_if_json
 
-MAX_LABEL_WORDS = 3  # A column with longer text may be something that the answers refer to.
+MAX_LABEL_WORDS = 3  # A column with longer text is more than a label.
 
 # Names of metadata columns. A dataset with only `text` and metadata is treated as plain text.
 _METADATA = re.compile(
@@ -33,7 +33,14 @@ _METADATA = re.compile(
     r"meta(data)?|date|timestamp|licen[cs]e",
     re.IGNORECASE,
 )
-_LABEL = re.compile(f"{CLASS_COLUMN.pattern}|target", re.I)  # Also matches names like `label_id`.
+# Also matches names like `label_id`.
+_LABEL = re.compile(f"{CLASS_COLUMN.pattern}|target(?![ _]?lang)", re.I)
+# Names of columns that describe a row. Any other short value may be an option or an operand.
+_DESCRIPTIVE = re.compile(
+    r"(.*[ _])?(category|topic|domain|difficulty|level|split|type|author|annotator|user|name|"
+    r"model|dataset|version|count|length|tokens|time|year|at|no|number)|lang(uage)?|n|#",
+    re.IGNORECASE,
+)
 _LIKELY_PROMPT = re.compile(r"question|prompt|query|instruction|input|^text|sentence", re.I)
 _LIKELY_ANSWER = re.compile(r"answer|response|reply|output|completion", re.I)
 _LIKELY_SYSTEM = re.compile(r"sys(tem)?([ _]?(prompt|message|instruction))?", re.I)
@@ -136,6 +143,8 @@ def _may_matter(name: str, cell: Any, row: DataRow) -> bool:
         return False
     value = parse_if_json(cell)
     if not isinstance(value, list | dict) and len(str(value).split()) <= MAX_LABEL_WORDS:
+        if "text" not in row.values and not _DESCRIPTIVE.fullmatch(name):
+            return not is_empty(value)
         return not str(value).isascii() and len(str(value)) > 20  # Some scripts have no spaces.
     own_text = "\n".join(map(str, iter_leaves(row.values)))
     return not all(leaf in own_text for leaf in iter_leaves(value) if isinstance(leaf, str))
@@ -229,6 +238,9 @@ def _guess_answer(names: Sequence[str]) -> str | None:
     """
     usable_names = [name for name in names if not preferences.is_bad_answer(name)]
     good_answer = preferences.find_good_answer(names)
+    is_named_answer = good_answer and _LIKELY_ANSWER.search(good_answer)
+    if usable_names == names and not is_named_answer and (exact := find_column(names, "answer")):
+        return exact  # A column such as `right` is then something else.
     # A name such as `correct` is ambiguous. Next to a column of rejected responses, it holds the
     # chosen response. Otherwise, it is assumed to hold a rating.
     if good_answer and (usable_names != names or not preferences.is_feedback_name(good_answer)):

@@ -32,6 +32,7 @@ from decentra.data.values import (
 ContextKind = Literal["history", "tools", "calls", "media"]
 
 MAX_PATH_CHARACTERS = 2048
+MAX_PATH_WORDS = 5  # A longer text that ends with a file name is a sentence.
 # Other columns are media only beside a question, because a document may merely link to a picture.
 MAIN_MEDIA_COLUMN = re.compile(r"(image|img|video|audio)(_?(path|file))?s?", re.IGNORECASE)
 HOW_TO_IGNORE = "if the answers do not depend on it, name it in --columns ignore=COLUMN"
@@ -49,16 +50,20 @@ _NAMES: Mapping[ContextKind, re.Pattern[str]] = {
     "calls": re.compile(r"(tool|function)_?(call|result|output|response)s?"),
     "media": re.compile(
         r"(image|img|photo|picture|screenshot|video|audio)s?"
-        r"(_?(path|file|file_?name|url|uri|id|bytes|base_?64|b_?64|data|list|\d+)s?)?"
+        r"(_?(path|file|(file_?)?name|url|uri|id|bytes|base_?64|b_?64|data|list|\d+)s?)?"
     ),
 }
 _DESCRIPTIONS = frozendict(history="earlier turns", tools="tools", calls="tool calls or results")
 _MEDIA_LOCATION = re.compile(
     r"\Adata:(image|audio|video)/|\A(iVBORw0KGgo|/9j/4[A-Z])|"  # A URI, or PNG or JPEG in base64.
-    r"\A[^\n]+\.(jpe?g|png|gif|webp|bmp|tiff?|heic|avif|dcm|wav|mp3|flac|ogg|opus|m4a|aac|"
+    r"\A[^\n]+\.(jpe?g|png|gif|webp|bmp|tiff?|svg|heic|avif|dcm|wav|mp3|flac|ogg|opus|m4a|aac|"
     r"mp4|mov|avi|mkv|webm|mpe?g)(\?\S*)?\Z",
     re.IGNORECASE,
 )
+# Keys whose link says where a row or its author comes from.
+_PROVENANCE = re.compile(r"(.*_)?(source|origin|avatar|thumbnail|icon|logo)(_(url|uri|path))?")
+# Columns with another version of a row's chat, or with a chat about it.
+_OTHER_CHAT = re.compile(rf"{_TURNS}_[a-z]{{2}}|.*(judge|critic|translat|original).*")
 _MEDIA_TYPE = re.compile(r"(image|audio|video)(_url|/[\w.+-]+)?")
 _NOTHING = ("none", "null", "nan", "n/a", "na", "no", "false", "-")
 
@@ -80,21 +85,24 @@ def find_context_kind(name: str, cell: Any, *, is_document: bool = False) -> Con
     """
     kind = find_named_kind(name)
     value = parse_if_json(cell)
-    if isinstance(value, int | float) and kind != "media":  # A count or a flag.
+    if isinstance(value, int | float) and (kind != "media" or not value):  # A count or a flag.
         return None
+    if is_document and kind not in (None, "media") and not _is_nested(value):
+        return None  # Such as the history of a town, or the functions in a source file.
     if kind is not None and not (is_document and kind == "media"):
         return kind if _has_content(value) else None
     if MAIN_MEDIA_COLUMN.fullmatch(name):
         return "media" if _has_content(value) else None
     if preferences.is_bad_answer(name):
         return None
-    if _has_media(value, follows_links=not is_document):
+    if _has_media({name: value}, follows_links=not is_document):
         return "media"
     if is_document or not isinstance(value, list):
         return None
     if has_tool_definitions(value):
         return "tools"
-    return "history" if has_turns(value) else None
+    is_other_chat = _OTHER_CHAT.fullmatch(preferences.snake_case(name))
+    return "history" if has_turns(value) and not is_other_chat else None
 
 
 def describe_media(name: str) -> str:
@@ -145,15 +153,17 @@ def _add_history(values: dict[str, Any], name: str, cell: Any) -> dict[str, Any]
         questions = [_get_words(turn) for turn in history if turn["role"] == "user"]
         if _are_in(prompt, questions[:1]):  # Another answer, or the same row in another format.
             return values
-        raise UnusableRow("rename the column to 'history'")
+        raise UnusableRow("if they precede the row's own turns, rename the column to 'history'")
 
     system = prompt[:1] if prompt and prompt[0]["role"] == "system" else []
     prompt = prompt[len(system) :]
+    own_system = system
     if history and history[0]["role"] == "system" and system in ([], history[:1]):
         system, history = history[:1], history[1:]
     history = _without_overlap(history, prompt + completion)
     is_quoted = len(history) > 1 and _are_in(prompt, list(map(_get_words, history)))
-    if not history or is_quoted:
+    history = [] if is_quoted else history
+    if not history and system == own_system:
         return values
     return _with_turns(values, system + history + prompt, completion)
 
@@ -242,13 +252,24 @@ def _has_content(value: Any) -> bool:
     )
 
 
+def _is_nested(value: Any) -> bool:
+    items = value if isinstance(value, list) else [value]
+    return any(isinstance(item, list | dict) for item in items)
+
+
+@lru_cache(maxsize=1024)
+def _is_provenance(key: str) -> bool:
+    return _PROVENANCE.fullmatch(preferences.snake_case(key)) is not None
+
+
 def _has_media(value: Any, *, follows_links: bool) -> bool:
     match value:
         case bytes():
             return len(value) > MAX_DIGEST_BYTES
         case str():
             start = value if len(value) <= MAX_PATH_CHARACTERS else f"{value[:100]}\n"
-            return follows_links and _MEDIA_LOCATION.search(start) is not None
+            is_path = len(start.split()) <= MAX_PATH_WORDS
+            return follows_links and is_path and _MEDIA_LOCATION.search(start) is not None
         case list():
             return any(_has_media(item, follows_links=follows_links) for item in value)
         case {"bytes": _, "path": _} | {"array": _, "sampling_rate": _}:  # As in datasets.
@@ -256,5 +277,8 @@ def _has_media(value: Any, *, follows_links: bool) -> bool:
         case {"type": str(kind)} if follows_links and _MEDIA_TYPE.fullmatch(kind):
             return True
         case dict():
-            return _has_media(list(value.values()), follows_links=follows_links)
+            return any(
+                _has_media(item, follows_links=follows_links and not _is_provenance(str(key)))
+                for key, item in value.items()
+            )
     return False

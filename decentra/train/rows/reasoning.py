@@ -10,6 +10,9 @@ THINK_END = "</think>"
 # Many prompts end with the opening tag, so that saved answers have only the closing one. A tag
 # that follows a space or a quotation mark is a word in a sentence.
 _BEFORE_WORD = tuple(" `'\"(")
+# An opening tag is also a word after emphasis, a typographic quote, a pattern's anchor, or a letter
+# of a script without spaces.
+_BEFORE_MENTION = re.compile(r"[ `'\"(*_^\u2018\u201c\u300c\u3040-\u9fff]")
 # The tags around reasoning in other model families and datasets. They are trained on as text.
 _TAG_PAIRS = frozendict(
     {f"<{name}>": f"</{name}>" for name in ("think", "thinking", "thought", "reasoning")}
@@ -53,7 +56,8 @@ def check_is_finished(answer: ChatMessage, prompt: str = "") -> None:
     """
     content = answer.get("content") or ""
     reasoning, words = split_reasoning(answer)
-    if reasoning and not (words.strip() or answer.get("tool_calls")):
+    has_tags = reasoning or content.lstrip().startswith(THINK_START)
+    if has_tags and not (words.strip() or answer.get("tool_calls")):
         raise UnansweredRow(_UNFINISHED)
     opened = next((tag for tag in _TAG_PAIRS if prompt.rstrip().endswith(tag)), "")
     text = (opened + content).lstrip()
@@ -65,8 +69,9 @@ def check_is_finished(answer: ChatMessage, prompt: str = "") -> None:
 
 
 def _is_mention(tag: re.Match[str]) -> bool:
-    follows_word = tag.string.endswith(_BEFORE_WORD, 0, tag.start())
-    return follows_word and not tag.string.startswith("\n", tag.end())
+    before, after = tag.string[: tag.start()][-1:], tag.string[tag.end() :][:1]
+    starts_text = after == "\n" or (before == " " and after.isascii() and after.isalpha())
+    return _BEFORE_MENTION.match(before) is not None and not starts_text
 
 
 def without_repeated_reasoning(message: ChatMessage) -> ChatMessage:

@@ -1,19 +1,22 @@
 """A column with history, tools or media is used, or its rows are not trained on."""
 
 import json
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
 from decentra.cli.app import parse_columns
+from decentra.data.advice import NoSuggestion, suggest_columns
 from decentra.data.normalize import normalize_row
 from decentra.data.public import DatasetReader
+from decentra.data.skipping import UnansweredRow
 from decentra.data.values import MEDIA_REASON
 from decentra.errors import DataError, UnclearColumns
 from decentra.runs.creating.dataset_listing import list_dataset
 from decentra.runs.creating.dataset_rows import read_held_out_file
+from decentra.train.rows.reasoning import check_is_finished
 from tests.support.public_data import serve_files, write_parquet
 from tests.unit.data.test_preferences import path, read  # noqa: F401
 
@@ -208,3 +211,64 @@ def test_a_dataset_is_refused_if_peers_could_not_skip_its_media(rows, columns, t
     with pytest.raises(DataError, match=MEDIA_REASON):
         read_public(tmp_path, columns)
     assert all(row.values for row in read_public(tmp_path, f"{columns},ignore=image")[1])
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        {"user": {"avatar": "https://example.org/1.png"}},
+        {"metadata": {"thumbnail_url": "a/b.jpg"}},
+        {"source": "episode_12.mp3"},
+        {"images": 0},
+        {"explanation": "The script saves the plot as out.png"},
+        {"messages_de": EARLIER},
+        {"judge_messages": EARLIER},
+    ],
+    ids="".join,
+)
+def test_what_only_resembles_context_changes_no_chat(cells):
+    chat = {"messages": [QUESTION, ANSWER]}
+    assert convert(chat | cells).values == convert(chat).values
+
+
+@pytest.mark.parametrize("cells", [{"functions": ["f"]}, {"history": "Founded in 1200"}])
+def test_a_document_may_have_words_under_the_names_of_context(cells):
+    assert convert({"text": "A town."} | cells, "text=text").values == {"text": "A town."}
+
+
+def test_a_history_of_only_a_system_message_is_used():
+    system = {"role": "system", "content": "Speak French."}
+    assert turns_of(convert(QA | {"history": [system]}, ROLES)) == [system, QUESTION, ANSWER]
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        {"opt1": "Marta", "opt2": "Ben"},
+        {"left": "12", "right": "30"},
+        {"target_language": "French"},
+        {"image_name": "hive"},
+        {"attachment": "scan.pdf"},
+    ],
+    ids="".join,
+)
+def test_no_advice_omits_a_short_value_of_unknown_meaning(cells):
+    row = {"ask": "Who keeps it?", **cells, "answer": "Marta."}
+    with pytest.raises(NoSuggestion):
+        suggest_columns(row, [row], None, needs_text=False)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_finished"),
+    [
+        ("The **<think>** tag starts it.", True),
+        ("\u6a21\u578b\u7528<think>\u6807\u7b7e", True),
+        ("Use \u201c<think>\u201d first.", True),
+        ("re.sub(r'^<think>', '', s)", True),
+        ("Sure. <think>let me see, first", False),
+        ("<think></think>", False),
+    ],
+)
+def test_a_tag_in_a_sentence_opens_no_reasoning(text, is_finished):
+    with nullcontext() if is_finished else pytest.raises(UnansweredRow):
+        check_is_finished({"role": "assistant", "content": text})
