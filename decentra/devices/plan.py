@@ -397,15 +397,22 @@ def choose_precision(accelerators: Sequence[Accelerator]) -> Precision:
     return "bf16" if all(accelerator.has_bf16 for accelerator in accelerators) else "fp16"
 
 
+def default_precision(
+    machine: Machine, manifest: Manifest, accelerators: list[Accelerator], bits: int | None = None
+) -> Precision:
+    """Returns the compute dtype for training. `bits` is the peer's choice for frozen weights."""
+    is_wide = manifest.model.size.hidden_size >= MIN_CPU_BF16_WIDTH
+    wants_32_bits = (bits or manifest.model.bits) == 32
+    if not accelerators and machine.cpu_has_bf16 and is_wide and not wants_32_bits:
+        return "bf16"
+    return choose_precision(accelerators)
+
+
 def _complete(
     request: PlanRequest, manifest: Manifest, machine: Machine, accelerators: list[Accelerator]
 ) -> PlanRequest:
     """Returns the request with its precision and kind of attention."""
-    is_wide = manifest.model.size.hidden_size >= MIN_CPU_BF16_WIDTH
-    wants_32_bits = (request.bits or manifest.model.bits) == 32
-    precision = choose_precision(accelerators)
-    if not accelerators and machine.cpu_has_bf16 and is_wide and not wants_32_bits:
-        precision = "bf16"
+    precision = default_precision(machine, manifest, accelerators, request.bits)
     is_eager = request.has_eager_attention or manifest.model.size.has_eager_attention
     return replace(request, precision=request.precision or precision, has_eager_attention=is_eager)
 

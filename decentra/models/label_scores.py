@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+lazy from transformers.models.mixtral.modeling_mixtral import load_balancing_loss_func
 lazy from trl.trainer.utils import FusedCausalLMOutput
 
 from decentra.models.output_head import IGNORE_INDEX, LogitTransform, chunk_rows, divert_head
@@ -54,12 +55,13 @@ class LabelScorer:
         targets_BT = inputs.pop("labels")[:, 1:]
         is_label_BT = targets_BT != IGNORE_INDEX
         scores: list[Tensor] = []
+        backbone_outputs: list[Any] = []
 
         def score(hidden_BTD: Tensor) -> None:
             hidden_ND, targets_N = hidden_BTD[:, :-1][is_label_BT], targets_BT[is_label_BT]
             scores.extend(score_labels(hidden_ND, targets_N, head, transform))
 
-        def return_scores(_model: nn.Module, _inputs: Any, output: Any) -> FusedCausalLMOutput:
+        def return_scores(*_: Any) -> FusedCausalLMOutput:
             log_probs_BT, entropy_BT, is_top1_BT = (
                 values_N.new_zeros(targets_BT.shape).masked_scatter(is_label_BT, values_N)
                 for values_N in scores
@@ -69,16 +71,25 @@ class LabelScorer:
                 entropy=entropy_BT,
                 is_top1=is_top1_BT,
                 label_mask=is_label_BT,
-                aux_loss=_balancing_loss(output),
+                aux_loss=self._balancing_loss(backbone_outputs, inputs.get("attention_mask")),
             )
 
-        with divert_head(head, score), self._model.register_forward_hook(return_scores):
+        with (
+            self._model.get_decoder().register_forward_hook(
+                lambda _decoder, _inputs, output: backbone_outputs.append(output)
+            ),
+            divert_head(head, score),
+            self._model.register_forward_hook(return_scores),
+        ):
             return wrapped(**inputs)
 
-
-def _balancing_loss(output: Any) -> Tensor:
-    loss = getattr(output, "aux_loss", None)  # some families return None or the integer 0
-    return loss if isinstance(loss, Tensor) else output.logits.new_zeros((), dtype=torch.float32)
+    def _balancing_loss(self, outputs: list[Any], mask_BT: Tensor | None) -> Any:
+        """Returns the loss that TRL computes for all families. Some compute none themselves."""
+        router_logits = getattr(outputs[0], "router_logits", None) if outputs else None
+        if not router_logits:
+            return torch.zeros((), device=self._model.device)
+        top_k = self._model.config.get_text_config().num_experts_per_tok
+        return load_balancing_loss_func(router_logits, router_logits[0].shape[-1], top_k, mask_BT)
 
 
 def score_labels(

@@ -35,7 +35,7 @@ from decentra.devices.plan import (
     PlanRequest,
     Strategy,
     choose_accelerators,
-    choose_precision,
+    default_precision,
 )
 from decentra.devices.survey import read_machine
 from decentra.errors import ConfigError
@@ -402,6 +402,8 @@ class Run:
             is_standalone=not self.invite,
         )
         plan = plan_process(self.manifest, request)
+        if plan.precision == "fp16" and overrides.get("fp16") is False:
+            plan = plan_process(self.manifest, replace(request, precision="fp32"))
         if _needs_row_isolation(rows, arguments):
             check_can_pack(load_model_config(self.folder), plan.device, DTYPES[plan.precision])
         return plan
@@ -442,13 +444,11 @@ class Run:
             machine = read_machine("cpu" if overrides.get("use_cpu") else "auto")
             accelerators = choose_accelerators(machine, PlanRequest())
             has_accelerator = bool(accelerators)
-            precision = _requested_precision(overrides) or choose_precision(accelerators)
+            precision = default_precision(machine, self.manifest, accelerators)
             is_checkpointed = has_accelerator and self._required_checkpointing(overrides) is None
         else:
             has_accelerator = plan.workload.has_accelerator
-            precision = _requested_precision(overrides) or plan.precision
-            if job.fallback().is_fp32:
-                precision = "fp32"
+            precision = plan.precision
             is_checkpointed = plan.workload.is_checkpointed
             num_micro_batches = plan.batch_size // plan.even_micro_batch_size
             arguments[_BATCH_SIZE] = plan.even_micro_batch_size
@@ -460,6 +460,9 @@ class Run:
             arguments["activation_checkpointing"] = is_checkpointed
         batch_size = arguments.get(_BATCH_SIZE, SFT_BATCH_SIZE)
         arguments.setdefault("per_device_eval_batch_size", batch_size)
+        precision = _requested_precision(overrides) or precision
+        if job.fallback().is_fp32 or (precision == "fp16" and overrides.get("fp16") is False):
+            precision = "fp32"
         return _device_arguments(has_accelerator) | arguments | _precision_arguments(precision)
 
     def _merge_arguments(self, rows: Dataset, overrides: Mapping[str, Any]) -> dict[str, Any]:

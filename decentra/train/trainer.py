@@ -406,7 +406,9 @@ class SwarmTrainer(SFTTrainer):
     def _split_micro_batch(self, inputs: Any, divisor: float) -> list[tuple[Any, float]]:
         """Returns the batches that a micro-batch is trained in, each with its loss divisor."""
         is_single_cpu = self.args.device.type == "cpu" and self.args.world_size == 1
-        num_labels = count_labels(inputs) if is_single_cpu else 0
+        # The load-balancing loss depends on which rows share a pass.
+        is_balanced = self.aux_loss_enabled or (self._balances_layers and self._balancing_weight)
+        num_labels = count_labels(inputs) if is_single_cpu and not is_balanced else 0
         if not num_labels:
             return [(inputs, divisor)]
         parts = [(part, count_labels(part)) for part in split_by_length(inputs)]

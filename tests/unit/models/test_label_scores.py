@@ -7,6 +7,7 @@ import torch
 import torch.nn.functional as F
 import transformers
 from peft import LoraConfig, get_peft_model
+from trl.trainer.utils import add_fused_lm_head
 
 from decentra.models import output_head
 from decentra.models.label_scores import LabelScorer
@@ -83,3 +84,15 @@ def test_a_batch_without_labels_has_a_gradient_of_zero(is_frozen):
     labels_BT = torch.full_like(TOKENS_BT, -100)
     output = LabelScorer(model)(model, input_ids=TOKENS_BT, labels=labels_BT, fused_lm_head=True)
     assert not gradient_of(model, output.log_probs).any()
+
+
+def test_a_family_without_its_own_balancing_loss_gets_that_of_trl():
+    experts = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 8}
+    model = transformers.Glm4MoeForCausalLM(
+        transformers.Glm4MoeConfig(**SHAPE, **experts, first_k_dense_replace=0)
+    )
+    add_fused_lm_head(model)
+    inputs = {"input_ids": TOKENS_BT, "labels": LABELS_BT, "output_router_logits": True}
+    expected = model(**inputs, fused_lm_head=True).aux_loss
+    assert expected > 0
+    assert LabelScorer(model)(model, **inputs, fused_lm_head=True).aux_loss == expected

@@ -87,6 +87,18 @@ def test_groups_of_similar_length_add_up_to_the_padded_batch(runs, kind, monkeyp
     assert 0 < (gradient - expected_gradient).norm() < 1e-4 * expected_gradient.norm()
 
 
+def test_a_batch_with_a_balancing_loss_is_not_split(runs, monkeypatch):
+    gradient, _ = step_once(runs["mixture"], router_aux_loss_coef=0.1)
+    monkeypatch.setattr(trainer_module, "split_by_length", lambda batch: [batch])
+    assert gradient.equal(step_once(runs["mixture"], router_aux_loss_coef=0.1)[0])
+
+
+def test_fp16_can_be_declined(runs):
+    plan = runs["dense"].plan(ROWS, {"fp16": True}, device="cpu")
+    assert runs["dense"].arguments(ROWS, {}, plan)["fp16"]
+    assert not runs["dense"].arguments(ROWS, {"fp16": False}, plan)["fp16"]
+
+
 @given(st.lists(st.integers(1, 300), min_size=1, max_size=12))
 def test_a_split_keeps_every_token_and_costs_no_more_than_either_extreme(lengths):
     mask_BT = (torch.arange(max(lengths)) < torch.tensor(lengths)[:, None]).long()
