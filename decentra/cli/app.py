@@ -84,7 +84,7 @@ AnswersOpt = Annotated[
     typer.Option(
         "--answers",
         help="generate an answer for every test row, and write the full answers to this new file "
-        "as JSON lines. With most chat templates, only the first turn of each chat is answered",
+        "as JSON lines",
     ),
 ]
 ChrfOpt = Annotated[
