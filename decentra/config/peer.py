@@ -21,7 +21,8 @@ NO_EVAL_DATA = "none"
 MAX_EARLIER_SETS = 16
 MAX_SET_NAME_CHARS = 32
 SET_NAME_PATTERN = f"^[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_SET_NAME_CHARS - 1}}}$"
-_RESERVED_IN_PATHS = frozenset('/\\<>:"|?*')
+RESERVED_IN_NAMES = '/\\<>:"|?*'  # A name is also the name of a folder.
+NAME_PLACEHOLDER = "YOUR_NAME"  # The run's web page shows it until a visitor types a name.
 
 
 @dataclass(frozen=True)
@@ -222,11 +223,7 @@ class PeerConfig(_LinkConfig):
             return None
         # Some keyboards produce an accented letter as two code points.
         name = unicodedata.normalize("NFC", name.strip())
-        if not _is_safe_in_paths(name):
-            raise ValueError(
-                f'expected 1 to {MAX_NAME_CHARS} characters, without / \\ < > : " | ? *, '
-                "not starting with a dot or a hyphen"
-            )
+        _check_safe_in_paths(name)
         return name
 
     @property
@@ -272,9 +269,18 @@ def _locations_by_name(values: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
     return locations
 
 
-def _is_safe_in_paths(name: str) -> bool:
-    if not 1 <= len(name) <= MAX_NAME_CHARS or len(name.encode()) > MAX_NAME_BYTES:
-        return False
+def _check_safe_in_paths(name: str) -> None:
+    if not 1 <= len(name) <= MAX_NAME_CHARS:
+        raise ValueError(f"expected 1 to {MAX_NAME_CHARS} characters, got {len(name)}")
     if name.startswith((".", "-")):
-        return False
-    return name.isprintable() and _RESERVED_IN_PATHS.isdisjoint(name)
+        raise ValueError("expected a name that does not start with a dot or a hyphen")
+    for char in name:
+        if char in RESERVED_IN_NAMES:
+            raise ValueError(f"expected a name without {' '.join(RESERVED_IN_NAMES)}, got {char}")
+        if not char.isprintable():
+            raise ValueError(
+                "expected a name without invisible characters, such as the joiner in some emoji, "
+                f"got U+{ord(char):04X}"
+            )
+    if len(name.encode()) > MAX_NAME_BYTES:
+        raise ValueError(f"expected at most {MAX_NAME_BYTES} bytes in UTF-8; use a shorter name")

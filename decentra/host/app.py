@@ -15,7 +15,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib import import_module
 from typing import Any
 
@@ -30,6 +30,7 @@ from decentra.host.invitees import manage_invitees, saved_invitees
 from decentra.host.invites import Invitees, describe_participants, host_tokens, participant_warnings
 from decentra.host.presence import PresenceReporter
 from decentra.host.public_invite import get_public_invite, has_public_invite, note_public_invite
+from decentra.host.publishing import Publisher, PublishingOptions
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
 from decentra.monitoring.tracking.supervisor import Tracker, run_tracker
 from decentra.protocol import log, timing
@@ -70,8 +71,8 @@ from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE
 lazy from decentra.gossip.p2p.address import Address, parse_multiaddr
 lazy from decentra.gossip.service_pipe import serve_pipes
-lazy from decentra.host.publishing import Publisher
 lazy from decentra.monitoring.page import host_status, serve_host_page
+lazy from decentra.monitoring.page_joining import Offer
 lazy from decentra.peer.agent import Agent
 lazy from decentra.runs.access import RunAccess
 lazy from decentra.runs.reading.admissions import register_state_dir
@@ -93,8 +94,8 @@ class HostOptions:
         page_listen_host: The IP address that the web page listens on.
         relay: The address of a public bootstrap node that relays connections to this host.
         trackers: The experiment trackers that receive the run's curves.
-        export_rounds: The rounds between two exports of the model.
-        hub_repository: The repository to upload exports to. The final model is then exported too.
+        publishing: What to export and upload.
+        install_url: The URL from which the web page tells volunteers to install decentra, or "".
     """
 
     address: AddressChoice
@@ -106,8 +107,8 @@ class HostOptions:
     page_listen_host: str = LOOPBACK
     relay: str | None = None
     trackers: tuple[Tracker, ...] = ()
-    export_rounds: int | None = None
-    hub_repository: str | None = None
+    publishing: PublishingOptions = field(default_factory=PublishingOptions)
+    install_url: str = ""
 
 
 @dataclass(frozen=True)
@@ -179,7 +180,8 @@ async def run_host(
         agent = await open_storage_peer(
             stack, running, run, options.listen_host, options.bootstrap_port, events, options.relay
         )
-        addresses = await _open_to_peers(stack, running, agent, run, options, events)
+        publisher = Publisher(run, running.service.coordinator.state, events, options.publishing)
+        addresses = await _open_to_peers(stack, running, agent, publisher, options, events)
         on_ready(addresses)
         presence = PresenceReporter(events, running.service.host)
         run_optional_task(stack, presence.run(lambda: _list_peers(running)), events)
@@ -187,11 +189,7 @@ async def run_host(
         run_optional_task(stack, warnings.run(lambda: _collect_warnings(running, run)), events)
         for tracker in options.trackers:
             run_optional_task(stack, run_tracker(tracker, run.root, events), events)
-        if options.export_rounds or options.hub_repository:
-            state = running.service.coordinator.state
-            publisher = Publisher(run, state, events, options.export_rounds, options.hub_repository)
-            run_optional_task(stack, publisher.keep_exporting(), events)
-            run_optional_task(stack, publisher.keep_uploading(), events)
+        run_optional_task(stack, publisher.run_forever(), events)
 
         advertised = log.Advertised(addresses.endpoint.services)
         run_optional_task(stack, running.service.submit_command(advertised), events)
@@ -261,11 +259,12 @@ async def _open_to_peers(
     stack: AsyncExitStack,
     running: RunningService,
     agent: Agent,
-    run: RunDir,
+    publisher: Publisher,
     options: HostOptions,
     events: EventSink,
 ) -> HostAddresses:
     """Sets up port forwarding, creates the invites and starts the web page."""
+    run = publisher.run
     node = _node_address(agent.hello.addresses, options.address.host)
     endpoint = await open_endpoint(stack, options.address, running.port, node.port, events)
     run.save_service_port(ServicePort(running.port, is_forwarded=bool(endpoint.forwarded_ports)))
@@ -287,6 +286,10 @@ async def _open_to_peers(
     chain = running.server.identity.chain
     open_invite = Invite(chain.run_id, chain.run_public, bootstrap, endpoint.services).for_others()
 
+    def get_offer() -> Offer:
+        invite = get_public_invite(run, manifest, state, open_invite, time.time())
+        return Offer(invite, options.install_url, publisher.get_hub_model())
+
     page_host = options.page_listen_host
     if page_host in ("0.0.0.0", "::"):
         page_host = endpoint.hosts[-1]  # The page's port is not forwarded.
@@ -296,7 +299,7 @@ async def _open_to_peers(
         running.service,
         running.evaluations,
         folder,
-        get_public_invite=lambda: get_public_invite(run, manifest, state, open_invite, time.time()),
+        get_offer=get_offer,
         get_host_invite=lambda: (folder.read(INVITE_FILE) or b"").decode().partition("\n")[0],
         listen_host=options.page_listen_host,
         public_host=page_host,
@@ -320,7 +323,7 @@ async def _open_to_peers(
         end_reason,
         waits_for=with_folder(describe_participants(options.invitees, state, invitees), run.root),
         participant_warnings=warnings,
-        public_invite=get_public_invite(run, manifest, state, open_invite, time.time()),
+        public_invite=get_offer().invite,
     )
 
 

@@ -41,6 +41,7 @@ from decentra.monitoring.page_data import (
     page_curves,
     public_summary,
 )
+from decentra.monitoring.page_joining import Offer
 from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
@@ -90,7 +91,8 @@ class PageSource:
         get_status: Returns the run's status report.
         get_curves: Returns the run's curves.
         get_credit: Returns the contributors' tokens in the newest weights.
-        get_public_invite: Returns the invite that every visitor may see, or "".
+        count_missing: Returns how many more trainers must join before the run starts.
+        get_offer: Returns the invite and the links that every visitor may see.
         get_host_invite: Returns the invite for the organiser's page.
     """
 
@@ -99,7 +101,8 @@ class PageSource:
     get_status: Callable[[], RunReport]
     get_curves: Callable[[], RunCurves]
     get_credit: Callable[[], Credit]
-    get_public_invite: Callable[[], str]
+    count_missing: Callable[[], int]
+    get_offer: Callable[[], Offer]
     get_host_invite: Callable[[], str]
 
 
@@ -121,7 +124,7 @@ async def serve_host_page(
     evaluations: EvaluationLog,
     folder: Folder,
     *,
-    get_public_invite: Callable[[], str],
+    get_offer: Callable[[], Offer],
     get_host_invite: Callable[[], str],
     listen_host: str,
     public_host: str,
@@ -135,7 +138,7 @@ async def serve_host_page(
         service: The run's coordinator, which provides the status.
         evaluations: The losses reported by the run's peers.
         folder: Stores the secrets, so that the URLs survive a restart.
-        get_public_invite: Returns the invite that every visitor may see, or "".
+        get_offer: Returns the invite and the links that every visitor may see.
         get_host_invite: Returns the invite for the organiser's page.
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URLs.
@@ -155,7 +158,8 @@ async def serve_host_page(
         get_status=lambda: host_status(manifest, service, evaluations, run_dir),
         get_curves=lambda: run_curves(evaluations.read()),
         get_credit=leaderboard.get_credit,
-        get_public_invite=get_public_invite,
+        count_missing=service.coordinator.progress_tracker.count_missing,
+        get_offer=get_offer,
         get_host_invite=get_host_invite,
     )
     secret, organiser_secret = _load_or_create_secrets(folder)
@@ -325,9 +329,13 @@ class _PageEndpoints:
 
     def _build_summary(self) -> str:
         source = self._source
-        invite = source.get_public_invite()
         summary = public_summary(
-            source.manifest, source.state, source.get_status(), source.get_credit(), invite
+            source.manifest,
+            source.state,
+            source.get_status(),
+            source.get_credit(),
+            source.get_offer(),
+            source.count_missing(),
         )
         return json.dumps(summary)
 

@@ -6,16 +6,16 @@ verdicts, warnings, revocations or self-reported texts. Those are in `organiser_
 
 import math
 from collections.abc import Mapping
-from importlib.metadata import version
 from itertools import chain
 from typing import Any
 
-from decentra.config import Manifest, RunKind
+from decentra.config import Manifest
 from decentra.config.formats import Feature
 from decentra.config.manifest import MODE_DESCRIPTIONS
 from decentra.errors import without_invites
 from decentra.monitoring.metrics import Curve, RunCurves, metric_names
-from decentra.monitoring.page_facts import describe_needs, describe_run, format_command
+from decentra.monitoring.page_facts import describe_needs, describe_run
+from decentra.monitoring.page_joining import Offer, describe_joining
 from decentra.monitoring.peer_reports import current_members
 from decentra.monitoring.progress_bar import format_progress
 from decentra.monitoring.report import PeerReport, RunReport
@@ -47,6 +47,7 @@ _DETAILED_PEER_KEYS = (
     "state",
     "route",
     "num_steps",
+    "num_merged_tokens",
     "tokens_per_s",
     "sent_bytes",
     "received_bytes",
@@ -59,7 +60,12 @@ _DETAILED_PEER_KEYS = (
 
 
 def public_summary(
-    manifest: Manifest, state: RunState, status: RunReport, credit: Credit, invite: str
+    manifest: Manifest,
+    state: RunState,
+    status: RunReport,
+    credit: Credit,
+    offer: Offer,
+    num_missing: int,
 ) -> dict[str, Any]:
     """Returns what every visitor sees.
 
@@ -68,10 +74,12 @@ def public_summary(
         state: The run's state.
         status: Its status report.
         credit: The contributors' tokens in the newest weights.
-        invite: The invite that everyone may see, or "".
+        offer: The invite and the links that everyone may see.
+        num_missing: The number of trainers that must still join before the run starts.
     """
     leaderboard = list_contributors(manifest, state, status, credit)
-    phase, note = _describe_phase(state, status)
+    phase, note = _describe_phase(state, status, num_missing)
+    revoked = state.revoked_names() if manifest.has(Feature.CREDIT) else ()
     return {
         "name": status["name"],
         "description": without_invites(manifest.description),
@@ -88,23 +96,15 @@ def public_summary(
         "num_tokens": sum(credit.values())
         if manifest.has(Feature.CREDIT)
         else status["num_tokens"],
+        "num_unlisted_tokens": sum(credit.get(name, 0) for name in revoked),
         "num_online": len(_live_trainers(status)),
         "num_contributors": len(leaderboard),
         "leaders": leaderboard[:NUM_LEADERS],
         "marks": _list_marks(state),
         "result": status["result"] and _public_result(status["result"], state),
         "about": describe_run(manifest, state),
-        "needs": describe_needs(manifest),
-        "join": {
-            "command": format_command(manifest, state, invite),
-            "has_invite": bool(invite),
-            "is_over": state.is_stopping,
-            "is_closed": state.is_admission_closed,
-            "is_custom": manifest.kind is RunKind.CUSTOM,
-            "uses_own_data": state.dataset is None,
-            "judges_guests": state.judges_guests,
-            "version": version("decentra"),
-        },
+        "needs": describe_needs(manifest, state, status["time_left_s"]),
+        "join": describe_joining(manifest, state, offer),
     }
 
 
@@ -131,18 +131,21 @@ def _live_trainers(status: RunReport) -> list[PeerReport]:
     return [peer for peer in status["peers"] if peer["role"] == "trainer" and peer["is_live"]]
 
 
-def _describe_phase(state: RunState, status: RunReport) -> tuple[str, str]:
+def _describe_phase(state: RunState, status: RunReport, num_missing: int) -> tuple[str, str]:
     """Returns one word for what the run is doing, and a sentence if it is waiting."""
     trainers = _live_trainers(status)
     if state.is_stopping:
         return "finished" if state.is_over else "ending", ""
+    absent = sorted(set(status["awaited"]) - {peer["name"] for peer in trainers})
     if not state.may_merge:
-        return "waiting", "Training begins when enough peers have joined."
+        count = max(1, num_missing, len(absent))
+        peers = "1 more peer is" if count == 1 else f"{count} more peers are"
+        return "waiting", f"Training begins when {peers} ready."
     if not trainers:
         return "waiting", "Training continues when a peer joins."
     if not current_members(trainers):
         return "waiting", "Training continues when one of the run's members is online."
-    if absent := sorted(set(status["awaited"]) - {peer["name"] for peer in trainers}):
+    if absent:
         names = format_truncated_list(absent, MAX_NAMED_PEERS)
         return "waiting", f"Each round needs all peers, and this one is waiting for {names}."
     if status["is_stalled"]:

@@ -1,13 +1,15 @@
-"""Tells visitors of the web page what a run trains, what a machine needs, and how to join."""
+"""Tells visitors of the web page what a run trains, and what a machine needs."""
 
 from decentra.config import Manifest, RunKind
 from decentra.devices.feasibility import least_memory
-from decentra.devices.forecast import forecast_resources
+from decentra.devices.forecast import HOUR_S, forecast_resources, rounds_per_cycle
 from decentra.errors import without_invites
 from decentra.protocol.run_state import RunState
 from decentra.protocol.stages import describe_limits
 from decentra.runs.descriptions import base_model_name, describe_task
 from decentra.runtime.units import format_bytes, format_count, format_gib, pluralise
+
+INSTALLATION_BYTES = 7e9  # a virtual environment with the CUDA build of torch
 
 Facts = list[tuple[str, str]]  # titles and texts
 
@@ -57,7 +59,7 @@ def _describe_data(manifest: Manifest, state: RunState) -> str:
     return f"{name}, {dataset.num_rows:,} rows{alternative}"
 
 
-def describe_needs(manifest: Manifest) -> Facts:
+def describe_needs(manifest: Manifest, state: RunState, time_left_s: float | None) -> Facts:
     """Returns the least that a trainer's machine and link must offer."""
     forecast = forecast_resources(manifest)
     from_hub = "" if manifest.hub is None else ", plus the base model"
@@ -68,22 +70,37 @@ def describe_needs(manifest: Manifest) -> Facts:
             ("GPU", f"{format_gib(least.device_bytes)} or more. A CPU works, but slowly"),
             ("Memory", f"{format_gib(least.host_bytes)} or more"),
         ]
-    sent = format_bytes(forecast["up_bytes_per_round"])
-    received = format_bytes(forecast["down_bytes_per_round"])
+    installation = f"about {INSTALLATION_BYTES / 1e9:.0f} GB for the installation"
     return [
         *facts,
-        ("Disk", f"Up to {format_bytes(forecast['disk_bytes'])}{from_hub}"),
+        ("Disk", f"Up to {format_bytes(forecast['disk_bytes'])}{from_hub}, and {installation}"),
         ("Download", f"Up to {format_bytes(forecast['late_download_bytes'])} at first{from_hub}"),
-        ("Traffic", f"{sent} up and {received} down per round; no open port"),
+        ("Traffic", f"{_describe_traffic(manifest, state, time_left_s)}. No open port is needed"),
     ]
 
 
-def format_command(manifest: Manifest, state: RunState, invite: str) -> str:
-    """Returns the code that joins the run, or that downloads the model once the run is over."""
-    invite = invite or "INVITE"
-    if state.is_stopping:
-        return f"decentra pull {invite} my-model"
-    if manifest.kind is RunKind.CUSTOM:
-        return f'with decentra.Swarm("{invite}", model, optimizer):'
-    data = " --data YOUR_DATA" if state.dataset is None else ""
-    return f"decentra join {invite} --name YOUR_NAME{data}"
+def _describe_traffic(manifest: Manifest, state: RunState, time_left_s: float | None) -> str:
+    """Returns a peer's traffic per round and per hour. Some runs only know their pace later."""
+    forecast = forecast_resources(manifest)
+    up_bytes, down_bytes = forecast["up_bytes_per_round"], forecast["down_bytes_per_round"]
+    cycle_rounds = rounds_per_cycle(manifest)  # a peer sends in one of so many rounds
+
+    def describe(up_bytes: float, down_bytes: float) -> str:
+        return f"{format_bytes(up_bytes)} up and {format_bytes(down_bytes)} down"
+
+    def describe_hour(num_rounds: float) -> str:
+        return f"{describe(up_bytes * num_rounds / cycle_rounds, down_bytes * num_rounds)} per hour"
+
+    parts = [f"{describe(up_bytes, down_bytes)} per round"]
+    num_rounds_left = state.estimate_rounds_left()
+    if "up_mb_per_hour" in forecast:
+        num_deltas = 1e6 * forecast["up_mb_per_hour"] / max(1, up_bytes)
+        parts.append(f"at most {describe_hour(num_deltas * cycle_rounds)}")
+    elif time_left_s and num_rounds_left:
+        parts.append(f"{describe_hour(num_rounds_left * HOUR_S / time_left_s)} at the current pace")
+    else:
+        parts.append("the traffic per hour depends on how fast the peers train")
+    if "total_up_bytes" in forecast:
+        total = describe(forecast["total_up_bytes"], forecast["total_down_bytes"])
+        parts.append(f"{total} in the whole run")
+    return "; ".join(parts)

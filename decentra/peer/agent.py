@@ -302,6 +302,8 @@ class Agent:
             offer = self._disk_monitor.watching(partial(self.sender.step, group))
             tasks.append(run_steps("offer", offer, self.sender.wakeup, events))
             tasks.append(self._leave_when_done(self.sender))
+            if self._rules.aggregation.judges_guests:
+                tasks.append(self._report_standing_periodically())
             if self._rules.stages.first.dataset is not None:
                 tasks.append(report_shards(trainer, self.session))
         return tasks
@@ -452,13 +454,18 @@ class Agent:
         for notice in self._share_notices.update(self.view.state.shares()):
             self.deps.events.emit("share", reason=notice)
 
+    async def _report_standing_periodically(self) -> None:
+        while True:  # Without a member, no message arrives that would prompt a report.
+            await asyncio.sleep(timing.TICK_S)
+            self._report_standing()
+
     def _report_standing(self) -> None:
         view = self.view
         if not (view.state.judges_guests and view.is_current and self.hello.role is Role.TRAINER):
             return
         trainers = [peer for peer in view.peers.values() if peer.role is Role.TRAINER]
         has_member = any(peer.is_live and not view.state.is_guest(peer.peer) for peer in trainers)
-        if notice := self._guest_notices.update(view.state, has_member=has_member):
+        if notice := self._guest_notices.update(view.state, loop_time(), has_member=has_member):
             self.deps.events.emit("guest", reason=notice)
 
     def _on_swarm_view(self, message: SwarmView) -> None:
@@ -472,7 +479,6 @@ class Agent:
         if has_stopped_training and message.resumed != self.view.swarm.resumed:
             self.leave("the run has ended and was resumed; join again to continue training")
         self._report_wait(message.clock)
-        self._report_standing()
         for peer in message.gone:
             self.delta_queues.forget_peer(peer)
 

@@ -1,5 +1,6 @@
 """Tells a guest whether its work counts, and why not. This module performs no I/O."""
 
+import math
 from dataclasses import dataclass
 
 from decentra.deltas.verdicts import Verdict
@@ -7,6 +8,8 @@ from decentra.ids import PeerId
 from decentra.protocol.run_state import RunState
 
 NUM_CONFIRMING_DELTAS = 3  # A single delta can fail by chance, so a change must last this long.
+# The list of peers arrives in parts, and members take a moment to reconnect to a restarted host.
+MIN_ALONE_S = 5.0
 GUEST = (
     "this peer is a guest, because its invite is not personal. Its work counts once its deltas "
     "agree with those of the run's members, which takes a few rounds"
@@ -44,20 +47,22 @@ class GuestNotices:
     _verdict: Verdict | None = None
     _num_repeats: int = 0
     _num_judged: int = 0
+    _alone_since_s: float = math.inf
 
-    def update(self, state: RunState, *, has_member: bool) -> str:
-        """Returns a new notice, or "". `has_member` is whether a member is training."""
-        notice = self._describe(state, has_member=has_member)
+    def update(self, state: RunState, now_s: float, *, has_member: bool) -> str:
+        """Returns a new notice, or "". `has_member` is whether a member is known to be training."""
+        self._alone_since_s = math.inf if has_member else min(self._alone_since_s, now_s)
+        notice = self._describe(state, is_alone=now_s >= self._alone_since_s + MIN_ALONE_S)
         is_new = notice and notice != self._notice
         self._notice = notice or self._notice
         return notice if is_new else ""
 
-    def _describe(self, state: RunState, *, has_member: bool) -> str:
+    def _describe(self, state: RunState, *, is_alone: bool) -> str:
         if not state.is_guest(self.peer):
             return self._notice and PROMOTED
         if not self._notice:
             return GUEST
-        if not has_member:
+        if is_alone:
             return "" if state.is_stopping else NO_MEMBER
         own = state.members[self.peer]
         if own.num_judged != self._num_judged:

@@ -4,10 +4,12 @@ An invite may be issued for a specific name. Otherwise, the name comes from `--n
 """
 
 from decentra.config import PeerConfig
-from decentra.errors import InviteError, Refused
+from decentra.config.peer import NAME_PLACEHOLDER
+from decentra.errors import ConfigError, InviteError, Refused
 from decentra.protocol import names
 from decentra.protocol.auth.credentials import get_token
 from decentra.protocol.auth.invite import Invite
+from decentra.runs.peer_state import CREDENTIALS_FILE, state_dir
 from decentra.runs.run_dir import read_invites
 
 
@@ -20,7 +22,8 @@ def identify(text: str, config: PeerConfig) -> tuple[Invite, PeerConfig]:
         config: The peer's settings.
 
     Raises:
-        ConfigError: The text does not have exactly one invite for this peer.
+        ConfigError: The text does not have exactly one invite for this peer, or the name is the
+            placeholder of the web page.
     """
     invited = {invite: get_peer_name(invite) for invite in read_invites(text, config.name)}
     matching = [invite for invite, name in invited.items() if _is_similar_name(name, config.name)]
@@ -36,6 +39,12 @@ def identify(text: str, config: PeerConfig) -> tuple[Invite, PeerConfig]:
             "NAME, or save it in a separate file"
         )
     (invite,) = matching
+    is_placeholder = names.canonical(config.peer_name) == names.canonical(NAME_PLACEHOLDER)
+    has_joined = (state_dir(invite.run_id, config) / CREDENTIALS_FILE).exists()
+    if is_placeholder and not (invited[invite] or has_joined):
+        raise ConfigError(
+            f"replace {config.name} with a name of your own; it is public, and cannot be changed"
+        )
     return invite, config.model_copy(update={"name": invited[invite] or config.name})
 
 

@@ -121,6 +121,13 @@ class OutputFolder:
             files = _list_files(self.root)
             self._write_list(file for file in files if file.name.partition("/")[0] in names)
 
+    def delete(self) -> None:
+        """Deletes the command's output, and `root` too unless it contains files of the user."""
+        self._delete_listed()
+        (self.root / LIST_FILE).unlink(missing_ok=True)
+        with suppress(OSError):  # the directory is not empty
+            self.root.rmdir()
+
     def _check_replaceable(self, run: RunId) -> None:
         listed_names = {file.name for file in self._listed}
         existing_files = [file for file in _list_files(self.root) if file.name in listed_names]

@@ -10,6 +10,7 @@ from rich.console import Console
 
 from decentra.monitoring import page_data
 from decentra.monitoring.history_report import describe_history, summarise_history
+from decentra.monitoring.page_joining import Offer
 from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.status import build_status
 from decentra.monitoring.terminal import render_status
@@ -46,7 +47,7 @@ async def check_readers(host: Hosted) -> None:
     status = build_status(await observer.client.status(host.running.manifest))
     check_status(status)
     summary = page_data.public_summary(
-        host.running.manifest, host.state, status, total_credit(host.state), ""
+        host.running.manifest, host.state, status, total_credit(host.state), Offer(), 0
     )
     check_strict_json(json.dumps(summary))
 

@@ -22,6 +22,7 @@ from decentra.averaging.client import GrpcSession
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import DecentraError, Refused
 from decentra.monitoring import page
+from decentra.monitoring.page_joining import Offer
 from decentra.monitoring.status import build_status
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import serialization
@@ -268,7 +269,7 @@ async def check_page(host: Hosted) -> None:
         running.service,
         running.evaluations,
         folder,
-        get_public_invite=str,
+        get_offer=Offer,
         get_host_invite=str,
         listen_host="127.0.0.1",
         public_host="127.0.0.1",

@@ -64,7 +64,7 @@ class Reader:
     def host(self) -> Command:
         arguments = [*self.next("decentra host"), *loopback_options(), "--page-port=0"]
         host = self._cluster.command("host", *arguments, "--export-every=20")
-        host.env |= self._hub.variables
+        self._hub.log_in(host)
         return host.start()
 
     def join(self, arguments: list[str], **changes: object) -> Command:
@@ -119,8 +119,7 @@ def test_the_guide_works_while_guests_attack(tmp_path: Path, monkeypatch: pytest
             with urlopen(page + path) as response:
                 return json.load(response)
 
-        cluster.wait_for("the invite on the page", lambda: on_page()["join"]["has_invite"])
-        invite = on_page()["join"]["command"].split()[2]
+        invite = cluster.wait_for("the invite on the page", lambda: on_page()["join"]["invite"])
         join = [invite if word == "INVITE" else word for word in reader.next("decentra join INV")]
         cleo = reader.join(join)
         attackers = [reader.join([*join[:-1], name], climbs=1) for name in ATTACKERS]
@@ -141,6 +140,7 @@ def test_the_guide_works_while_guests_attack(tmp_path: Path, monkeypatch: pytest
         summary = on_page()
         host.interrupt()
 
+    assert "no member is training" not in cleo.err.partition("work counts")[0]
     assert summary["held_out_loss"] < 0.6 * summary["initial_held_out_loss"]
     credit = {leader["name"]: leader["num_tokens"] for leader in summary["leaders"]}
     assert sum(credit.get(name, 0) for name in ATTACKERS) < 0.1 * credit["cleo"]

@@ -1,5 +1,7 @@
 """A coordinator of a run on a public dataset, with members and guests. Tests write its commits."""
 
+from dataclasses import replace
+
 from decentra.averaging.client import RunStatus
 from decentra.config import DatasetSpec, Manifest, ModelSpec, OuterSpec, StopSpec
 from decentra.config.sections import ModelSize
@@ -7,6 +9,7 @@ from decentra.deltas.verdicts import Verdict
 from decentra.ids import PeerId, compute_digest
 from decentra.monitoring.metrics import RunCurves
 from decentra.monitoring.page import PageSource
+from decentra.monitoring.page_joining import Offer
 from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol import log
@@ -42,12 +45,14 @@ class GuestRun:
 
     Attributes:
         entries: The log.
+        offer: What the run's page offers while admission is open.
     """
 
     def __init__(self, *members: str, rules: Manifest = PUBLIC_RUN) -> None:
         self.coordinator, effects = started(rules)
         self.state = self.coordinator.state
         self.entries: list[NumberedEntry] = []
+        self.offer = Offer()
         self._record(effects)
         for name in members:
             self.join(name, log.Rights(f"for {name}", is_personal=True))
@@ -93,10 +98,14 @@ class GuestRun:
         weights = fake_digest(str(number))
         indices = tuple(range(len(senders)))
         update = log.Update(DENSE, weights, 1, weights, indices, (sum(tokens.values()),))
-        commit = log.Commit(tuple(senders), (update,))
-        self.state.apply(self.state.number + 1, commit)
+        commit = log.Commit(tuple(senders), (update,), self.state.open_round or 0)
+        self.write(commit)
         self.coordinator.clipping.record(commit)
-        self._append(commit)
+
+    def write(self, entry: log.Entry) -> None:
+        """Appends an entry that no command of the organiser would write."""
+        self.state.apply(self.state.number + 1, entry)
+        self._append(entry)
 
     def roll_back(self, number: int) -> None:
         weights = fake_digest(str(number)) if number else INITIAL_WEIGHTS
@@ -118,16 +127,17 @@ class GuestRun:
             history.add(logged.number, logged.entry)
         return history.get_credit(history.newest_round if num_rounds is None else num_rounds)
 
-    def page_source(
-        self, curves: RunCurves | None = None, public_invite: str = "", host_invite: str = ""
-    ) -> PageSource:
+    def page_source(self, curves: RunCurves | None = None, host_invite: str = "") -> PageSource:
         return PageSource(
             manifest=self.coordinator.manifest,
             state=self.state,
             get_status=self.status,
             get_curves=lambda: curves or {},
             get_credit=lambda: total_credit(self.state),
-            get_public_invite=lambda: "" if self.state.is_admission_closed else public_invite,
+            count_missing=self.coordinator.progress_tracker.count_missing,
+            get_offer=lambda: (
+                replace(self.offer, invite="") if self.state.is_admission_closed else self.offer
+            ),
             get_host_invite=lambda: host_invite,
         )
 

@@ -2,21 +2,26 @@
 
 import base64
 import json
+import sys
 import threading
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
+from tests.support.processes import Command
+
 
 @dataclass
 class UploadHub:
-    """Accepts uploads to any repository.
+    """Has one repository, under any name.
 
     Attributes:
         endpoint: The value for `HF_ENDPOINT`.
         status: If set, every request gets this error.
+        is_private: Whether the repository is private.
         created: The request that last created a repository.
         commits: The files of each commit, by the commit's id.
         tags: The commit of each tag.
@@ -24,32 +29,72 @@ class UploadHub:
 
     endpoint: str = ""
     status: int = 0
+    is_private: bool = True
     created: dict[str, Any] = field(default_factory=dict)
     commits: dict[str, dict[str, bytes]] = field(default_factory=dict)
     tags: dict[str, str] = field(default_factory=dict)
 
-    @property
-    def variables(self) -> dict[str, str]:
-        """The environment of a client that is logged in here."""
-        return {"HF_ENDPOINT": self.endpoint, "HF_TOKEN": "hf_secret", "HF_HUB_OFFLINE": "0"}
+    def log_in(self, command: Command) -> None:
+        """Makes a command use this Hub. It needs a new interpreter, which reads the variables."""
+        command.env |= {
+            "HF_ENDPOINT": self.endpoint,
+            "HF_TOKEN": "hf_secret",
+            "HF_HUB_OFFLINE": "0",
+        }
+        command.launcher = (sys.executable,)
 
-    def answer(self, path: str, body: bytes) -> Any:
+    @property
+    def files(self) -> dict[str, bytes]:
+        """The files of the main branch."""
+        return next(reversed(self.commits.values()), {})
+
+    def commit(self, files: dict[str, bytes]) -> str:
+        """Makes these the files of the main branch, and returns the commit's id."""
+        oid = f"{len(self.commits):040}"
+        self.commits[oid] = files
+        return oid
+
+    def answer(self, method: str, path: str, body: bytes) -> tuple[int, Any]:
+        """Returns the status, and the content as bytes or as an object for JSON."""
+        name = path.rpartition("/")[2]
         if path == "/api/repos/create":
             self.created = json.loads(body)
-            return {"url": f"{self.endpoint}/{self.created['organization']}/{self.created['name']}"}
+            repository = f"{self.created['organization']}/{self.created['name']}"
+            return 200, {"url": f"{self.endpoint}/{repository}"}
         if "/preupload/" in path:
             mode = {"uploadMode": "regular", "shouldIgnore": False}
-            return {"files": [{"path": file["path"], **mode} for file in json.loads(body)["files"]]}
+            files = json.loads(body)["files"]
+            return 200, {"files": [{"path": file["path"], **mode} for file in files]}
         if "/commit/" in path:
-            lines = [json.loads(line) for line in body.splitlines()]
-            files = [line["value"] for line in lines if line["key"] == "file"]
-            oid = f"{len(self.commits):040}"
-            self.commits[oid] = {file["path"]: base64.b64decode(file["content"]) for file in files}
+            oid = self.commit(self._apply(map(json.loads, body.splitlines())))
             url = f"{self.endpoint}{path.removeprefix('/api/models').replace('main', oid)}"
-            return {"commitOid": oid, "commitUrl": url}
+            return 200, {"commitOid": oid, "commitUrl": url}
+        if "/tag/" in path and method == "DELETE":
+            return 200 if self.tags.pop(name, None) else 404, {}
         if "/tag/" in path:
-            self.tags[json.loads(body)["tag"]] = path.rpartition("/")[2]
-        return {}
+            tag = json.loads(body)["tag"]
+            return (409, {}) if tag in self.tags else (200, self.tags.setdefault(tag, name))
+        if "/tree/" in path:
+            return 200, [
+                {"type": "file", "path": file, "size": 1, "oid": ""} for file in self.files
+            ]
+        if "/resolve/" in path:
+            return (200, self.files[name]) if name in self.files else (404, {})
+        if name == "refs":
+            tags = [{"name": tag, "ref": tag, "targetCommit": self.tags[tag]} for tag in self.tags]
+            return 200, {"branches": [], "converts": [], "tags": tags}
+        siblings = [{"rfilename": file} for file in self.files]
+        return 200, {"id": name, "private": self.is_private, "siblings": siblings}
+
+    def _apply(self, operations: Iterable[dict[str, Any]]) -> dict[str, bytes]:
+        files = dict(self.files)
+        for operation in operations:
+            value = operation["value"]
+            if operation["key"] == "file":
+                files[value["path"]] = base64.b64decode(value["content"])
+            elif operation["key"] == "deletedFile":
+                del files[value["path"]]
+        return files
 
 
 @contextmanager
@@ -60,13 +105,18 @@ def accept_uploads() -> Iterator[UploadHub]:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            answer = b"" if hub.status else json.dumps(hub.answer(self.path, body)).encode()
-            self.send_response(hub.status or 200)
-            self.send_header("Content-Length", str(len(answer)))
+            status, answer = hub.status, b""
+            if not status:
+                status, answer = hub.answer(self.command, self.path.partition("?")[0], body)
+            content = answer if isinstance(answer, bytes) else json.dumps(answer).encode()
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(content)))
+            self.send_header("ETag", f"{zlib.crc32(content):x}")
+            self.send_header("X-Repo-Commit", f"{len(hub.commits):040}")
             self.end_headers()
-            self.wfile.write(answer)
+            self.wfile.write(b"" if self.command == "HEAD" else content)
 
-        do_GET = do_POST
+        do_GET = do_HEAD = do_DELETE = do_POST
 
         def log_message(self, *_: Any) -> None:
             pass

@@ -26,8 +26,10 @@ lazy from decentra.host.app import HostAddresses, HostOptions, run_host
 lazy from decentra.host.endpoint import choose_address
 lazy from decentra.host.interfaces import is_local_address, wildcard_address
 lazy from decentra.host.invites import Invitees, parse_names
+lazy from decentra.host.publishing import PublishingOptions
 lazy from decentra.host.screen import HostScreen
 lazy from decentra.hub.upload import check_can_upload
+lazy from decentra.monitoring.page_joining import NO_INSTALL_URL, parse_install_url
 lazy from decentra.monitoring.tracking.supervisor import parse_trackers
 lazy from decentra.runs.run_dir import RunDir
 lazy from decentra.runtime.event_loop import run_main
@@ -41,7 +43,7 @@ SERVICE_PORT = 7411
 OPTION_GROUPS = {
     "Common options": "--invite --uses --address --via",
     "Network": "--no-upnp --listen --service-port --bootstrap-port --page-port --page-listen",
-    "Publishing": "--export-every --push-to-hub --report-to",
+    "Publishing": "--install-from --export-every --keep-exports --push-to-hub --report-to",
 }
 
 
@@ -127,6 +129,14 @@ def host(
             "commas",
         ),
     ] = None,
+    install_from: Annotated[
+        str | None,
+        typer.Option(
+            metavar="URL",
+            help="https URL of a wheel, source archive or Git repository of decentra; the web page "
+            "tells volunteers to install from there",
+        ),
+    ] = None,
     export_every: Annotated[
         int | None,
         typer.Option(
@@ -135,12 +145,21 @@ def host(
             help="export the model to RUN_DIR/exports after every so many rounds, and at the end",
         ),
     ] = None,
+    keep_exports: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="delete all exports on this machine but the newest N and the final model; "
+            "default: delete none",
+        ),
+    ] = None,
     push_to_hub: Annotated[
         str | None,
         typer.Option(
             metavar="OWNER/NAME",
             help="upload each export and the final model to this repository on the Hugging Face "
-            "Hub; a new repository is private",
+            "Hub, which must have no other model; a new repository is private",
         ),
     ] = None,
     as_json: JsonOpt = False,
@@ -171,8 +190,8 @@ def host(
         page_listen_host=normalise_host(page_listen),
         relay=None if via is None else str(parse_node_address(via)),
         trackers=parse_trackers(report_to),
-        export_rounds=export_every,
-        hub_repository=push_to_hub,
+        publishing=PublishingOptions(export_every, push_to_hub, keep_exports),
+        install_url="" if install_from is None else parse_install_url(install_from),
     )
     if push_to_hub is not None:
         check_can_upload(push_to_hub)
@@ -188,6 +207,8 @@ def host(
 
     def announce(addresses: HostAddresses) -> None:
         startup_stack.close()
+        if addresses.page_url and not options.install_url and not log_json:
+            print_note(NO_INSTALL_URL)
         if as_json:
             _print_as_json(addresses, manifest)
         else:

@@ -19,6 +19,7 @@ lazy import transformers
 from decentra.config.manifest import MAX_LICENCE_CHARS
 from decentra.errors import without_invites
 from decentra.hub.files import BASE_FOLDER, CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
+from decentra.hub.licences import HUB_LICENCES, OTHER_LICENCE
 from decentra.hub.sanitiser import ADAPTER_CONFIG, BASE_CONFIG, TOKENIZER_CONFIG
 from decentra.hub.sentence_files import MODEL_SETTINGS_FILE
 
@@ -32,6 +33,7 @@ _LOCAL_FOLDER = (
     "directory in which the model was pulled; elsewhere, update `base_model_name_or_path`."
 )
 _LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
+_NOT_IN_LICENCE_NAMES = re.compile(r"[^a-z0-9.]+")
 _HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}", re.ASCII)
 _URL = re.compile(r"\b\w{1,16}://\S*[^\s.,;)]")
 _NUMBER = re.compile(r"[-+]?[0-9.,]*%?")
@@ -124,13 +126,18 @@ def front_matter(library: str, licences: Sequence[str], base_model: str | None =
 
     Args:
         library: The library that loads the model.
-        licences: The licences. Any value not formatted as a Hub identifier is replaced by "other".
+        licences: The licences. Those that the Hub does not list become "other", and are named in
+            `license_name`.
         base_model: The base model. It is omitted unless it has the form `owner/name[@commit]`.
     """
-    ids = [name if _LICENCE_ID.fullmatch(name) else "other" for name in map(str.lower, licences)]
+    names = [name.lower() for name in licences]
+    ids = [name if name in HUB_LICENCES else OTHER_LICENCE for name in names]
     words = list(dict.fromkeys(map(_yaml_string, ids)))
     licence = words[0] if len(words) == 1 else f"[{', '.join(words)}]"
     lines = [f"library_name: {library}", f"license: {licence}"]
+    unlisted = _without_links(" and ".join(name for name in names if name not in HUB_LICENCES))
+    if licence_name := _NOT_IN_LICENCE_NAMES.sub("-", unlisted).strip("-."):
+        lines.append(f"license_name: {_yaml_string(licence_name)}")
     base_name = (base_model or "").partition("@")[0]
     if _HUB_NAME.fullmatch(base_name):
         lines.append(f"base_model: {base_name}")
@@ -144,9 +151,13 @@ def escape(text: str) -> str:
 
 
 def read_licences(folder: Path) -> list[str]:
-    """Returns the licence identifiers listed in the metadata of a folder's model card."""
-    licence_field = _read_metadata(folder).get("license")
+    """Returns the licences in a folder's model card, with `license_name` in place of "other"."""
+    metadata = _read_metadata(folder)
+    licence_field = metadata.get("license")
     values = licence_field if isinstance(licence_field, list) else [licence_field]
+    name = metadata.get("license_name")
+    if isinstance(name, str) and _LICENCE_ID.fullmatch(name.lower()):
+        values = [name if value == OTHER_LICENCE else value for value in values]
     return [
         licence
         for licence in values
@@ -160,7 +171,7 @@ def describe_licences(folder: Path) -> str:
     custom = [
         f"{metadata[key]!s:.200}" for key in ("license_name", "license_link") if key in metadata
     ]
-    return escape(", ".join([*read_licences(folder), *custom]) or UNKNOWN_LICENCE)
+    return escape(", ".join(dict.fromkeys([*read_licences(folder), *custom])) or UNKNOWN_LICENCE)
 
 
 def read_licence(*folders: Path) -> str | None:
@@ -168,7 +179,7 @@ def read_licence(*folders: Path) -> str | None:
     text = ", ".join(
         dict.fromkeys(licence for folder in folders for licence in read_licences(folder))
     )
-    return "other" if len(text) > MAX_LICENCE_CHARS else text or None
+    return OTHER_LICENCE if len(text) > MAX_LICENCE_CHARS else text or None
 
 
 def read_base_model(folder: Path) -> str | None:

@@ -1,7 +1,7 @@
 // Shows the most important curve at full width, and the others on request.
 
 import { drawChart } from "./chart.js";
-import { create, element, fetchJson, isolated, setChildren } from "./dom.js";
+import { capitalise, create, element, fetchJson, isolated, setChildren } from "./dom.js";
 
 const COLORS = [
   "#3b78c4", "#e8821e", "#4c9a45", "#d9534f", "#a86fa0",
@@ -13,7 +13,9 @@ const LOSS_CAPTIONS = new Map([
   ["loss", ["Training loss", "On each peer's latest batches."]],
   ["forgetting", ["Forgetting", "The loss on a general text, minus that of the base model."]],
 ]);
+const METRIC_TITLES = new Map([["grad_norm", "Gradient norm"]]);
 const MIN_TWO_COLUMN_WIDTH = 560;
+const MIN_WIDTH = 100; // A narrower chart has no room beside its axis.
 const COLUMN_GAP = 16;
 
 let charts = new Map(); // by metric, the points of each label
@@ -26,7 +28,8 @@ function legendItem({ label, color }) {
 }
 
 function chartFigure(name, colorOf, width, height) {
-  const [title, hint] = LOSS_CAPTIONS.get(name) ?? [name, ""];
+  const metricTitle = METRIC_TITLES.get(name) ?? capitalise(name.replaceAll("_", " "));
+  const [title, hint] = LOSS_CAPTIONS.get(name) ?? [metricTitle, ""];
   const unit = LOSS_CAPTIONS.has(name) ? create("span", "unit", run.loss_unit) : "";
   const caption = create("figcaption", "", create("h2", "", `${title} `, unit), hint);
   const curves = Object.entries(charts.get(name)).map(([label, points], _, all) => {
@@ -46,6 +49,9 @@ function draw() {
   element("more-curves").hidden = others.length === 0;
 
   const width = element("main-chart").clientWidth;
+  if (width < MIN_WIDTH) {
+    return;
+  }
   const isWide = width >= MIN_TWO_COLUMN_WIDTH;
   const main = first === undefined ? [] : [chartFigure(first, colorOf, width, isWide ? 250 : 210)];
   setChildren("main-chart", main);

@@ -38,8 +38,11 @@ export function isolated(name) {
   return create("bdi", "", name);
 }
 
-export async function fetchJson(path) {
-  const response = await fetch(path, { signal: AbortSignal.timeout(30000) });
+export async function fetchJson(path, timeoutMs = 30000) {
+  const response = await fetch(path, { signal: AbortSignal.timeout(timeoutMs) });
+  if (!response.ok) {
+    throw new Error(`${path}: status ${response.status}`);
+  }
   return response.json();
 }
 

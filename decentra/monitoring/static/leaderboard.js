@@ -16,7 +16,7 @@ function formatShare(count) {
 }
 
 function contributorRow({ rank, name, num_tokens: count, is_online: isOnline }) {
-  const badge = isOnline && !run.join.is_over ? create("span", "online", "online") : "";
+  const badge = isOnline && run.shows_presence ? create("span", "online", "online") : "";
   const bar = create("span", "meter", create("span", ""));
   bar.firstChild.style.width = `${(100 * count) / Math.max(1, run.leaders[0]?.num_tokens ?? 0)}%`;
   return create(
@@ -29,10 +29,15 @@ function contributorRow({ rank, name, num_tokens: count, is_online: isOnline }) 
   );
 }
 
+// A search ignores case and accents.
+function fold(text) {
+  return text.normalize("NFKD").replace(/\p{M}/gu, "").toLowerCase();
+}
+
 function draw() {
-  const query = element("search").value.trim().toLowerCase();
+  const query = fold(element("search").value.trim());
   const isExpanded = everyone !== null && (query !== "" || numExtraRows > 0);
-  const hasQuery = ({ name }) => name.toLowerCase().includes(query);
+  const hasQuery = ({ name }) => fold(name).includes(query);
   const matches = isExpanded ? everyone.filter(hasQuery) : run.leaders;
   const rows = matches.slice(0, run.leaders.length + numExtraRows);
   const header = create(
@@ -50,7 +55,10 @@ function draw() {
   setText("show-more", `Show more (${formatCount(numHidden)})`);
   element("search").hidden = run.num_contributors <= run.leaders.length && !query;
   const empty = `A name appears here once its first ${run.count_unit} are accepted.`;
-  setText("no-rows", rows.length ? "" : empty);
+  setText("no-rows", rows.length ? "" : query ? "No contributor has this name." : empty);
+  const unlisted = `${formatShare(run.num_unlisted_tokens)} of the ${run.count_unit}`;
+  const note = `Another ${unlisted} are from peers that are no longer listed.`;
+  setText("unlisted", run.num_unlisted_tokens && !query ? note : "");
 }
 
 export async function refreshEveryone() {

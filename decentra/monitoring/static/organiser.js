@@ -35,20 +35,25 @@ function describeState(peer) {
 }
 
 // Each column of a table has its title, its class, and the text of a peer's cell.
-function peerColumns(details) {
+function peerColumns(details, isOnline) {
   const formatSpeed = (peer) => `${formatCount(peer.tokens_per_s)} ${details.count_unit}/s`;
   // Coverage is undefined before the first round.
   const coverageOf = (peer) => (details.num_rounds ? peer.coverage : null);
+  // After a restart, the host may have no counters of a peer that has left.
+  const counter = (textOf) => (peer) => (peer.is_live || peer.received_bytes ? textOf(peer) : "");
+  const ofTrainer = (textOf) => (peer) => (isTrainer(peer) ? textOf(peer) : "");
+  const formatAccepted = (peer) => formatCount(peer.num_merged_tokens);
   return [
     ["standing", "", (peer) => peer.standing],
-    ["state", "", (peer) => (details.is_over ? "" : describeState(peer))],
-    ["route", "", (peer) => peer.route ?? ""],
+    ["state", "", (peer) => (details.is_over || !isOnline ? "" : describeState(peer))],
+    ["route", "", (peer) => (isOnline && peer.route) || ""],
     ["rows", "number", (peer) => formatKnown(peer.num_rows, formatCount)],
     ["coverage", "number", (peer) => formatKnown(coverageOf(peer), formatPercent)],
-    ["steps", "number", (peer) => (isTrainer(peer) ? formatCount(peer.num_steps) : "")],
-    ["speed", "number", (peer) => (isTrainer(peer) && peer.is_live ? formatSpeed(peer) : "")],
-    ["sent", "number", formatUpload],
-    ["received", "number", (peer) => formatBytes(peer.received_bytes)],
+    [`merged ${details.count_unit}`, "number", ofTrainer(formatAccepted)],
+    ["steps", "number", ofTrainer(counter((peer) => formatCount(peer.num_steps)))],
+    ["speed", "number", ofTrainer((peer) => (isOnline && peer.is_live ? formatSpeed(peer) : ""))],
+    ["sent", "number", counter(formatUpload)],
+    ["received", "number", counter((peer) => formatBytes(peer.received_bytes))],
   ];
 }
 
@@ -88,15 +93,15 @@ function showExperts(details) {
   element("experts-section").hidden = details.num_experts < 2 || trainers.length === 0;
 }
 
-export function showDetails(details) {
+export function showDetails(details, isOnline) {
   element("organiser").hidden = false;
-  setText("warning", details.warning);
-  setText("headline", details.headline);
-  setText("waits", capitalise(details.reason));
+  setText("warning", isOnline ? details.warning : "");
+  setText("headline", isOnline ? details.headline : "");
+  setText("waits", isOnline ? capitalise(details.reason) : "");
   setText("settings", [details.mode, details.stages, details.traffic].filter(Boolean).join("\n"));
-  setText("guests", details.guests);
+  setText("guests", isOnline ? details.guests : "");
   setText("shares", details.shares);
-  showTable("peers", details.peers, peerColumns(details));
+  showTable("peers", details.peers, peerColumns(details, isOnline));
   const hasMetrics = showTable("metrics", details.peers, details.metrics.map(metricColumn));
   element("metrics-section").hidden = !hasMetrics;
   showExperts(details);

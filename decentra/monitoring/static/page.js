@@ -10,11 +10,13 @@ import { refreshEveryone, showLeaderboard } from "./leaderboard.js";
 import { showDetails, updateInvite } from "./organiser.js";
 
 const POLL_MS = 3000;
+const SUMMARY_TIMEOUT_MS = 10000; // A host that hangs is offline too.
 const POLLS_PER_FULL_UPDATE = 4; // Curves and the full leaderboard are large.
 const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
 let mayBeOrganiser = true;
-let isOver = false;
+let lastRun = null;
+let lastDetails = null;
 
 function formatLoss(loss) {
   return loss.toFixed(3);
@@ -27,7 +29,7 @@ function tile(title, value, note = "") {
 
 function showTiles(run) {
   const initial = formatKnown(run.initial_held_out_loss, (loss) => `initially ${formatLoss(loss)}`);
-  const online = run.join.is_over ? "" : `${formatCount(run.num_online)} online now`;
+  const online = run.shows_presence ? `${formatCount(run.num_online)} online now` : "";
   const tiles = [
     tile("Held-out loss", formatKnown(run.held_out_loss, formatLoss) || "\u2013", initial),
     tile("Trained on", COMPACT.format(run.num_tokens), run.count_unit),
@@ -67,8 +69,9 @@ function showPhase(phase, note) {
   setText("note", note);
 }
 
-function showRun(run) {
-  isOver = run.phase === "finished";
+// Who is online and how long the run will take are only known while the host responds.
+function showRun(summary, isOnline) {
+  const run = { ...summary, shows_presence: isOnline && !summary.join.is_over };
   document.title = `${run.name}: decentra`;
   document.querySelector("main").hidden = false;
   setText("name", run.name);
@@ -76,24 +79,43 @@ function showRun(run) {
   showPhase(run.phase, run.note);
   element("progress").hidden = run.progress === null;
   element("bar").value = run.progress ?? 0;
-  setText("time-left", run.time_left);
+  setText("time-left", isOnline ? run.time_left : "");
   showTiles(run);
   showFacts("about", run.about);
   showFacts("needs", run.needs);
-  showJoining(run.join);
+  showJoining(run.join, isOnline);
   showLeaderboard(run);
+}
+
+function showOffline() {
+  if (lastRun) {
+    showRun(lastRun, false);
+  }
+  if (lastDetails) {
+    showDetails(lastDetails, false);
+  }
+  if (lastRun?.phase === "finished") {
+    showPhase("finished", "The host is not responding. These are the last figures that it sent.");
+  } else {
+    showPhase(
+      "offline",
+      "The host is not responding. These are the last figures that it sent, and rounds resume " +
+        "when it is back.",
+    );
+  }
 }
 
 async function update(isFull) {
   const [run, details] = await Promise.all([
-    fetchJson("run"),
+    fetchJson("run", SUMMARY_TIMEOUT_MS),
     mayBeOrganiser ? fetchJson("details") : null,
   ]);
   mayBeOrganiser = details !== null;
-  showRun(run);
+  [lastRun, lastDetails] = [run, details];
+  showRun(run, true);
   showResult(details?.result ?? run.result);
   if (details) {
-    showDetails(details);
+    showDetails(details, true);
   }
   if (isFull) {
     await Promise.all([updateCurves(run), refreshEveryone(), details && updateInvite()]);
@@ -106,9 +128,7 @@ async function poll() {
       await update(count % POLLS_PER_FULL_UPDATE === 0);
     } catch (error) {
       console.error(error);
-      if (!isOver) {
-        showPhase("offline", "The host is not responding. Rounds resume when it is back.");
-      }
+      showOffline();
     }
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
     await new Promise(requestAnimationFrame); // a hidden tab gets no frames

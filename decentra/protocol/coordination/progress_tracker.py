@@ -70,7 +70,7 @@ class ProgressTracker:
     def due_start(self) -> log.Started | None:
         """Returns the entry that releases the startup barrier once enough trainers have joined."""
         # An invitee does not count before it joins, because its invite may yet be closed.
-        is_due = not self.state.may_merge and not self._num_missing(counts_invitees=False)
+        is_due = not self.state.may_merge and not self.count_missing()
         return log.Started() if is_due else None
 
     def due_excuse(self, now: float) -> log.Participant | None:
@@ -118,6 +118,10 @@ class ProgressTracker:
             is_held_up=is_blocked,
             is_notable=is_blocked or (bool(awaited) and self._waited_minutes(now) > 0),
         )
+
+    def count_missing(self) -> int:
+        """Returns how many more trainers must join before the run starts."""
+        return self._num_missing(counts_invitees=False)
 
     def absent_names(self) -> list[str]:
         """Returns the names of the offline participants that block the current round."""

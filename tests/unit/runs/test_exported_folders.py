@@ -382,7 +382,7 @@ def test_the_card_shows_the_run_and_its_text_adds_no_markup(tmp_path: Path) -> N
     training = TrainingRecord(42, [titles, [hostile, "1.250", "+0.100"]], hostile)
     write_card(tmp_path, ModelCard(hostile, hostile, hostile, hostile, training=training))
     text = (tmp_path / README_FILE).read_text()
-    assert metadata_of(tmp_path).keys() == {"library_name", "license", "tags"}
+    assert metadata_of(tmp_path).keys() == {"library_name", "license", "license_name", "tags"}
     assert metadata_of(tmp_path)["license"] == "other"
     for markup in ("|", "`", "<", "[", "://", "\n---"):
         assert text.count(markup) == honest.count(markup), markup
