@@ -16,7 +16,7 @@ from decentra.averaging.rollbacks import RollbackCommand, Rollbacks
 from decentra.config.stages import MAX_ENCODED_BYTES, MIN_COOLDOWN_ROUNDS, decode_stage
 from decentra.errors import ConfigError, Refused, without_invites
 from decentra.ids import PeerId, is_peer_id
-from decentra.protocol import lineage, log, participation, serialization
+from decentra.protocol import exposure, lineage, log, participation, serialization
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.auth.signed_log import is_signed_stage
@@ -355,7 +355,8 @@ class SyncCommandHandler(CommandHandler):
 
     def _describe_excused(self, names: str) -> str:
         if participation.expected(self.state):
-            return super()._describe_excused(names)
+            answer = super()._describe_excused(names)
+            return ". ".join(filter(None, [answer, exposure.describe_exposure(self.state)]))
         return (
             f"all peers are excused ({names:.500}), so no round can complete until one of them "
             "runs 'decentra join' again, or a new peer joins"

@@ -24,6 +24,7 @@ from decentra.devices.plan import possible_bits
 from decentra.devices.run_forecast import forecast_run, host_traffic
 from decentra.errors import ConfigError
 from decentra.protocol.coordination.progress_tracker import DEFAULT_PEERS
+from decentra.protocol.exposure import CONSEQUENCE, MIN_PEERS
 from decentra.protocol.placement import num_needed_members
 from decentra.protocol.stages import describe_limits
 from decentra.runs.descriptions import base_model_name, describe_task
@@ -271,6 +272,16 @@ def _describe_step(manifest: Manifest) -> str:
     )
 
 
+def patience_warning(manifest: Manifest) -> str:
+    """Returns a warning if `--patience` can leave fewer than three peers in a round, or ""."""
+    # It takes a majority to continue: both of two peers, and three of four.
+    if manifest.stop.patience_s is None or manifest.stop.peers not in (None, MIN_PEERS):
+        return ""
+    return (
+        f"with --patience, a run of three peers continues with two if one is absent. {CONSEQUENCE}"
+    )
+
+
 def _describe_rounds(manifest: Manifest) -> str:
     stop = manifest.stop
     if manifest.is_sync:
@@ -280,6 +291,8 @@ def _describe_rounds(manifest: Manifest) -> str:
         )
         if stop.patience_s is not None:
             text += f", or for {format_duration(stop.patience_s)} if most peers are present"
+        if warning := patience_warning(manifest):
+            text += f"; {warning}"
         return text
     rounds = manifest.rounds
     text = f"every {rounds.inner_steps} steps"

@@ -54,6 +54,8 @@ class Feature(Enum):
 
     # Earlier, the chat template could drop the tools of a public dataset's rows.
     REQUIRED_TOOLS = "check for a row's tools"
+    # Earlier, a peer with fewer steps than rounds sat some of them out.
+    FULL_ROUNDS = "steps of every peer in every round"
 
 
 # Each supported format, with the features that it adds to those of the formats before it.
@@ -80,7 +82,7 @@ FORMATS: Mapping[int, tuple[Feature, ...]] = {
         Feature.ROW_OPTIONS,
         Feature.EARLIER_ROWS,
     ),
-    16: (Feature.REQUIRED_TOOLS,),
+    16: (Feature.REQUIRED_TOOLS, Feature.FULL_ROUNDS),
 }
 SUPPORTED_FORMATS = tuple(FORMATS)
 CURRENT_FORMAT = max(FORMATS)  # The format of new runs.

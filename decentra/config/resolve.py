@@ -75,6 +75,7 @@ def _slices(manifest: Manifest) -> SliceRules:
         expires_invitees=manifest.has(Feature.INVITE_EXPIRY),
         scores_earlier_sets=manifest.has(Feature.EARLIER_SETS),
         branches_on_rollback=manifest.has(Feature.BRANCHES),
+        needs_steps_in_each_round=manifest.has(Feature.FULL_ROUNDS),
     )
 
 

@@ -66,6 +66,8 @@ class SliceRules:
         scores_earlier_sets: Whether the log has losses on the data of earlier versions, and keeps
             a participant's scores when its validation data changes.
         branches_on_rollback: Whether a rollback to a round starts a branch. See `protocol.lineage`.
+        needs_steps_in_each_round: Whether a trainer with fewer steps than rounds refuses to join a
+            run of three or more. See `protocol.exposure`.
     """
 
     num_rounds: int
@@ -75,6 +77,7 @@ class SliceRules:
     expires_invitees: bool
     scores_earlier_sets: bool
     branches_on_rollback: bool
+    needs_steps_in_each_round: bool
 
 
 @dataclass(frozen=True)

@@ -142,6 +142,7 @@ class RunReport(TypedDict):
     own_data_warning: str  # a warning if a peer has replaced the public dataset unasked
     round_length: str  # a warning if the local steps per round are outside the tested range
     few_rounds: str  # a warning if a pretraining run will have too few rounds
+    exposure: str  # a warning if a sync run's updates have the steps of fewer than three peers
     stages: list[StageReport]  # oldest first; empty unless the run can have stages
     kept_rounds: list[int]  # the rounds with a permanent checkpoint on the host
     coverage_warnings: list[str]  # warnings about peer data that the model is not trained on

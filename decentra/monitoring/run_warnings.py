@@ -214,6 +214,7 @@ WARNING_KINDS: dict[str, Callable[[RunReport], str]] = {
     "untrained_experts": _untrained_experts_warning,
     "clipping": itemgetter("clipping"),
     "coverage": lambda status: "\n".join(status["coverage_warnings"]),
+    "exposure": itemgetter("exposure"),
     "round_length": itemgetter("round_length"),
     "few_rounds": itemgetter("few_rounds"),
     "mixed_bits": itemgetter("mixed_bits"),

@@ -30,6 +30,7 @@ from decentra.monitoring.run_warnings import (
 from decentra.monitoring.summary import describe_traffic, headline
 from decentra.protocol import fragment_progress
 from decentra.protocol.clipping_notices import clipping_notices
+from decentra.protocol.exposure import describe_exposure
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import PeerView, Role, Share, SwarmView
 from decentra.protocol.run_state import RunState
@@ -136,6 +137,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         kept_rounds=sorted(
             state.milestones & {checkpoint.point.round for checkpoint in diagnostics.checkpoints}
         ),
+        exposure=describe_exposure(state),
         coverage_warnings=[with_folder(warning, run_dir) for warning in warnings],
         term=[state.term.generation, state.term.start],
         is_host_away=run.view_of is not None,

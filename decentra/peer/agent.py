@@ -46,6 +46,7 @@ from decentra.protocol import log, results, timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import Continuation, SignedLog
 from decentra.protocol.clipping_notices import OWN_DELTAS_CLIPPED, clipping_notices
+from decentra.protocol.exposure import describe_exposure
 from decentra.protocol.log_encoding import SignedEntries, parse_link, without_signature
 from decentra.protocol.messages import ClockView, Goodbye, Hello, Rejected, Role, SwarmView
 from decentra.protocol.shards import ShardGrant
@@ -114,6 +115,7 @@ class Agent:
         self._trust = trust
         self._reported_wait: tuple[int, tuple[str, ...], bool] | None = None
         self._reported_clipping: set[str] = set()
+        self._reported_exposure = ""
         self._num_clipped_in_a_row = 0
         self._ended_subjects: set[str] = set()
         self._disk_monitor = DiskMonitor(deps)
@@ -420,6 +422,7 @@ class Agent:
         if any(isinstance(entry, log.Placed) for entry in entries):
             self._report_shares()
         self._report_standing()
+        self._report_exposure()
         if any(
             isinstance(entry, log.Participant | log.Allowed | log.Snapshot) for entry in entries
         ):
@@ -442,6 +445,12 @@ class Agent:
                 self.deps.events.emit("bounded", reason=notice)
         self._reported_clipping = set(notices)
 
+    def _report_exposure(self) -> None:
+        warning = "" if self.sender is None else describe_exposure(self.view.state)
+        if warning and warning != self._reported_exposure:
+            self.deps.events.emit("exposed", reason=warning)
+        self._reported_exposure = warning
+
     def _report_clipped_deltas(self, commit: log.Commit) -> None:
         for delta in commit.senders:
             if (delta.peer, delta.process) != (self.hello.peer, self.hello.process):
@@ -456,7 +465,7 @@ class Agent:
 
     async def _report_standing_periodically(self) -> None:
         while True:  # Without a member, no message arrives that would prompt a report.
-            await asyncio.sleep(timing.TICK_S)
+            await asyncio.sleep(timing.RETRY_S)
             self._report_standing()
 
     def _report_standing(self) -> None:

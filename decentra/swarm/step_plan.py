@@ -2,6 +2,7 @@
 
 import math
 
+from decentra.errors import ConfigError, ExitCode
 from decentra.swarm.counting import StepCounter
 from decentra.swarm.session import SidecarSession
 
@@ -69,9 +70,15 @@ class StepPlan:
 
         Returns immediately if a sync run's total number of steps is still unknown, because the loop
         may yet declare it in `batches`.
+
+        Raises:
+            ConfigError: The sidecar has refused the loop, for example because it is too short.
         """
         if self._session.channel.is_open and not self.is_total_missing:
             self._session.wait_for_step(self._counter.num_steps)
+            ending = self._session.ending
+            if ending is not None and ending.exit_code == ExitCode.USAGE:
+                raise ConfigError(ending.reason)
 
     def wait_for_slice(self) -> None:
         """Blocks until the next step is allowed, in a sync run only.

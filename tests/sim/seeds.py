@@ -419,7 +419,7 @@ async def _history_with_epochs(world: World, rng: random.Random, *, has_trusted:
 
 
 def _start_with_rows(world: World, rng: random.Random, name: str, **options: Any) -> None:
-    total_steps = rng.choice([3, 20, 45, 200])
+    total_steps = max(rng.choice([3, 20, 45, 200]), world.manifest.stop.num_sync_rounds)
     total_s = rng.choice([5, 50, 100])
     world.start(name, total_steps=total_steps, step_s=total_s / total_steps, **options)
 

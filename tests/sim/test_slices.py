@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from decentra.config.formats import CURRENT_FORMAT
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
 from decentra.protocol import participation
@@ -80,12 +81,32 @@ async def test_any_number_of_peers_take_the_time_of_the_slowest(num_peers: int) 
 @pytest.mark.parametrize("sizes", [(3, 3), (3, 37_500), (3, 20_000, 37_500), (3, 3, 3, 5)])
 @on_virtual_time
 async def test_from_one_row_to_100_000_each_step_is_made_once(sizes: tuple[int, ...]) -> None:
-    world = hosted(stop={"peers": len(sizes), "rounds": 20})
+    # Three peers with fewer steps than rounds are only accepted in earlier formats.
+    world = hosted(
+        stop={"peers": len(sizes), "rounds": 20}, run_format=15 if sizes[2:] else CURRENT_FORMAT
+    )
     steps = {PeerId(f"peer{number}"): size for number, size in enumerate(sizes)}
     for peer, size in steps.items():
         join(world, peer, total_steps=size, step_s=20 / size)
     await finish(world)
     assert {peer: steps_of(world, peer) for peer in steps} == steps
+
+
+@on_virtual_time
+async def test_a_short_peer_is_refused_once_a_shared_invite_has_brought_three() -> None:
+    world = hosted()
+    world.coordinator.progress_tracker.num_invited = 3
+    join(world, ANNA, total_steps=3)
+    await asyncio.sleep(30)
+    assert not world.failures
+    join(world, BEN, CLEO)
+    await asyncio.sleep(60)
+    assert "3 steps for the run's 5 rounds" in world.failures.pop()
+    assert world.state.num_rounds == steps_of(world, ANNA) == 0
+
+    join(world, ANNA, total_steps=5)
+    await finish(world)
+    assert all(all(closed.kept) for closed in world.state.closed_rounds)
 
 
 @pytest.mark.parametrize("is_allowed", [False, True])
@@ -124,7 +145,7 @@ async def test_slices_of_hours_and_a_nights_sleep_lose_nothing() -> None:
 def test_the_final_weights_do_not_depend_on_speeds_and_links(layout: str) -> None:
     async def train(steps_s: tuple[float, ...], bytes_per_s: float, gap_s: float) -> object:
         world = hosted(*ALL, layout=layout, codec={"name": "int2"}, latency_s=100 / bytes_per_s)
-        for peer, size, step_s in zip(ALL, (3, 20, 35), steps_s, strict=True):
+        for peer, size, step_s in zip(ALL, (5, 20, 35), steps_s, strict=True):
             join(world, peer, total_steps=size, step_s=step_s)
             world.machines[peer].uplink.bytes_per_s = bytes_per_s
             await asyncio.sleep(gap_s)

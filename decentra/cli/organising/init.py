@@ -32,6 +32,7 @@ lazy from decentra.cli.requirements import (
     describe_model,
     describe_plan,
     describe_requirements,
+    patience_warning,
     plan_estimates,
 )
 lazy from decentra.config import DatasetSpec, Manifest, merge_settings, parse_settings
@@ -398,7 +399,8 @@ def _print_plan(manifest: Manifest, model: str | None) -> None:
 
 
 def _print_advice(manifest: Manifest) -> None:
-    for advice in filter(None, (lr_warning(manifest), describe_faster_host(manifest))):
+    notes = (lr_warning(manifest), describe_faster_host(manifest), patience_warning(manifest))
+    for advice in filter(None, notes):
         print_note(advice)
 
 

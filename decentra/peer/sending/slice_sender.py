@@ -16,10 +16,11 @@ There are two special cases:
 import asyncio
 from dataclasses import dataclass, replace
 
+from decentra.errors import ConfigError
 from decentra.ids import Digest
 from decentra.ipc.messages import TrainerSchedule
 from decentra.peer.sending.sender import Sender
-from decentra.protocol import log, participation, results
+from decentra.protocol import exposure, log, participation, results
 from decentra.protocol.messages import NO_DIGEST, DataSize
 
 
@@ -61,7 +62,17 @@ class SliceSender(Sender):
 
     @property
     def data_size(self) -> DataSize | None:
-        """The trainer's number of examples and steps. None in a trial or while unknown."""
+        """The trainer's number of examples and steps. None in a trial, if unknown or if refused."""
+        return None if self._refusal else self._reported_size
+
+    @property
+    def _refusal(self) -> str:
+        size = self._reported_size
+        name = self._participant.name
+        return "" if size is None else exposure.describe_refusal(self._view.state, name, size)
+
+    @property
+    def _reported_size(self) -> DataSize | None:
         totals = self._trainer.totals
         if self._is_trial is not False or totals.total_steps is None:
             return None
@@ -119,6 +130,8 @@ class SliceSender(Sender):
     async def step(self, pushes: asyncio.TaskGroup) -> bool:
         """Advances the round's state machine. Returns whether to call it again immediately."""
         self.schedule_trainer()
+        if self._refusal:
+            return False
         if (self.data_size, self.has_sent_all) != self._declared:
             self._declared = (self.data_size, self.has_sent_all)
             self.session.is_heartbeat_due.set()
@@ -135,6 +148,8 @@ class SliceSender(Sender):
 
     async def wait_for_departure(self) -> str:
         while not self._trainer.is_finished or self._trainer.waits_for_others:
+            if refusal := self._refusal:
+                raise ConfigError(refusal)
             if self._end_reason and not self._view.state.is_stopping:
                 return "the run was stopped and has been resumed; join again to continue training"
             await self.wakeup.next().wait()
@@ -174,6 +189,8 @@ class SliceSender(Sender):
         participant = self._participant
         if number is None or size is None or participant.data_size is None:
             return False
+        if not state.may_merge and exposure.lacks_steps(state, participant.name, size):
+            return False  # With a shared invite, the number of peers is known once the run starts.
         if participant.is_excused:
             reason = "is excused, so the rounds continue without it; restart it to take part"
             self.deps.events.emit("waiting", reason=reason)

@@ -20,6 +20,7 @@ from decentra.monitoring.report import RunReport
 from decentra.monitoring.status import build_status
 from decentra.protocol import log
 from decentra.protocol.clipping_notices import clipping_notices
+from decentra.protocol.exposure import describe_refusal
 from decentra.protocol.log_encoding import NumberedEntry
 from decentra.protocol.messages import (
     Counters,
@@ -117,7 +118,7 @@ def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path
     page = organiser_details(run.status())
     peers = {peer["name"]: (peer["coverage"], peer["absence"]) for peer in page["peers"]}
     assert peers == {"host": (None, ""), "anna": (1, ""), "*ben": (0, "excused")}
-    assert page["warning"].endswith("'decentra resume' has all peers repeat their epochs.")
+    assert "'decentra resume' has all peers repeat their epochs." in page["warning"]
     assert "allow" not in page["warning"]
 
     training = sync_record(
@@ -140,7 +141,7 @@ def test_a_clipped_peer_gets_careful_advice_and_a_revoked_one_none() -> None:
     assert not report_coverage(run.state, 1)["coverage_warnings"]
 
     run.write(log.Revocation(ANNA, "why"))
-    assert run.status()["warnings"] == {}
+    assert run.status()["warnings"].keys() == {"exposure"}
     assert report_coverage(run.state)["coverage"]["anna"] < 0.9
 
 
@@ -327,3 +328,29 @@ def test_the_card_of_an_earlier_format_has_only_invited_names() -> None:
     assert [row[0] for row in public.table] == ["peer", "anna", name]
     assert name in public.warning
     assert "mkeller" not in repr(public)
+
+
+def test_a_trainer_that_would_sit_out_rounds_is_refused_among_three() -> None:
+    short = DataSize(3, 3)
+    assert describe_refusal(SlicedRun(anna=8).state, "ben", short) == ""
+    run = SlicedRun(anna=8, ben=3)
+    assert "--rounds 3" in describe_refusal(run.state, "cleo", short)
+    assert describe_refusal(run.state, "cleo", DataSize(4, 4)) == ""
+
+    run.close(anna=1.0, ben=0.0)
+    run.write(log.Participant("cleo", data_size=DataSize(8, 8)))
+    assert describe_refusal(run.state, "ben", short) == "", "it has taken part like this"
+    assert describe_refusal(run.state, "anna", short), "it has returned with fewer steps"
+
+
+def test_updates_with_fewer_than_three_peers_are_reported_whatever_the_cause() -> None:
+    assert "exposure" not in SlicedRun(anna=8, ben=8).status()["warnings"]
+    run = SlicedRun(anna=8, ben=8, cleo=8)
+    run.close(anna=1.0, ben=1.0, cleo=0.0)
+    assert "had the steps of only anna and ben" in run.status()["warnings"]["exposure"]
+    run.close(anna=1.0, ben=1.0, cleo=1.0)
+    assert "exposure" not in run.status()["warnings"]
+    run.write(replace(run.state.participants["ben"], is_excused=True))
+    assert "only anna and cleo" in run.status()["warnings"]["exposure"]
+    run.write(log.Revocation(ANNA, "why"))
+    assert "only cleo" in run.status()["warnings"]["exposure"]
