@@ -7,8 +7,9 @@
 
 Opacus clips each per-example gradient and adds noise (DP-SGD, arXiv 1607.00133). Everything that
 the peer sends is derived from those noisy gradients, so the guarantee also holds against the
-organiser. Each execution of this script spends the privacy budget EPSILON again. Read
-docs/privacy.md before you modify the script.
+organiser. `decentra.PrivacyBudget` records the spending in the peer's state directory, so EPSILON
+holds across restarts and rollbacks. Each new run spends it again. Read docs/privacy.md before you
+modify the script.
 
 Requires `pip install opacus scikit-learn`.
 """
@@ -90,7 +91,11 @@ def make_private(
 
 
 def private_step(loss: Tensor, optimizer: DPOptimizer) -> None:
-    """Makes one step of DP-SGD."""
+    """Makes one step of DP-SGD.
+
+    `loss` must be the mean of one loss per row. A mean over all tokens of the batch, as language
+    models return it, lets one row rescale the others' gradients, which breaks the guarantee.
+    """
     loss.backward()
     # Clipping does not bound NaNs. Other participants could craft weights that overflow on one
     # particular example, and this peer's failure would then reveal that it has that example.
@@ -107,9 +112,10 @@ def train(invite: str, name: str) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     loader = DataLoader(TensorDataset(*digits(name)), BATCH_SIZE)
     model, optimizer, loader = make_private(engine, model, optimizer, loader, NUM_STEPS)
+    budget = decentra.PrivacyBudget(engine.accountant, epsilon=EPSILON, delta=DELTA)
 
     try:
-        with decentra.Swarm(invite, model, optimizer, name=name) as swarm:
+        with decentra.Swarm(invite, model, optimizer, name=name, privacy=budget) as swarm:
             for pictures, labels in swarm.batches(loader, NUM_STEPS):
                 # Do not pass the loss to `swarm.log`, because it is not protected by noise.
                 private_step(cross_entropy(model(pictures), labels), optimizer)

@@ -20,6 +20,8 @@ a tensor prevents that, the peer gets an error that identifies it.
   (`swarm/batch_feeder.py`, `swarm/positions.py`).
 - Make the data order reproducible, and reject an order that is not (`swarm/order.py`,
   `swarm/fingerprints.py`).
+- Record the privacy loss of an Opacus optimizer before any weights leave, and stop at its budget
+  (`swarm/privacy_budget.py`).
 
 `docs/own-loops.md` has the contract between a script and `Swarm`. A heuristic may warn, or raise an
 error that `allow=` overrides (`swarm/allowances.py`), but never changes weights, step counts or

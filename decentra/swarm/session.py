@@ -26,6 +26,7 @@ from decentra.protocol.shards import ShardCursor, ShardGrant
 from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
 from decentra.swarm.model import TrainerModel
+from decentra.swarm.privacy_budget import PrivacyGuard
 from decentra.swarm.time_breakdown import TimeBreakdown
 
 REPORT_INTERVAL_S = 0.02
@@ -92,6 +93,8 @@ class SidecarSession:
         on_last_weights: Called by `finish` if the sidecar asks for the loss of the last weights.
         owes_evaluation: Set this if the loop will evaluate the last weights once `end_reason` is
             set. An async run then waits for that loss.
+        privacy: Records the steps before the sidecar gets any weights, and ends training when the
+            budget is spent. None without a privacy budget.
     """
 
     def __init__(
@@ -118,6 +121,7 @@ class SidecarSession:
         self.on_weights_discarded: Callable[[], None] = lambda: None
         self.on_last_weights: Callable[[], None] | None = None
         self.owes_evaluation = False
+        self.privacy: PrivacyGuard | None = None
 
         self._model = model
         self._make_report = make_report
@@ -195,6 +199,10 @@ class SidecarSession:
                 self._serve(event)
             elif not must_wait:
                 break
+        if self.privacy is not None and not self.is_over and not self.privacy.allows_step():
+            if self.channel.ranks.is_first:
+                activity.print_line(f"decentra: {self.privacy.describe_end()}, so training stops")
+            self.finish(wait_for_others=True)
         if self.ending is None and not self._is_finishing:
             self.time_breakdown.start()  # timing excludes the wait for the first step
 
@@ -396,6 +404,8 @@ class SidecarSession:
             self.channel.send(self._wanted_evaluation)
 
     def _serve_transfers(self, request: messages.TransferRequest) -> None:
+        if self.privacy is not None and "snapshot" in request.transfers.values():
+            self.privacy.record()
         self._model.exchange(request.transfers, self.channel.ranks)
         self._send_reply(request.number)
 

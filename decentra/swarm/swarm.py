@@ -41,6 +41,7 @@ from decentra.swarm.main_guard import check_main_guard
 from decentra.swarm.metrics import PeerMetrics
 from decentra.swarm.model import TrainerModel
 from decentra.swarm.optimizers import call_after_steps, unwrap_optimizer
+from decentra.swarm.privacy_budget import NO_BUDGET, PrivacyBudget, PrivacyGuard
 from decentra.swarm.session import SidecarSession
 from decentra.swarm.step_plan import StepPlan
 lazy from decentra.models.hf.saved_tensors import collect_model_files
@@ -110,6 +111,7 @@ class Swarm:
             calls `batches` once per epoch, pass `epochs * len(loader)`.
         scaler: The loop's `GradScaler`, if it has one. `step` uses it to detect overflows, and
             its scale is reset when the peer resumes after a pause for persistent overflows.
+        privacy: A limit on the privacy loss of an Opacus optimizer, which holds across restarts.
         allow: The checks to switch off. Each of them otherwise raises `ConfigError`.
 
             - "any_order": A sync run accepts a loop or loader that may not resume at the right
@@ -138,6 +140,7 @@ class Swarm:
         num_experts: int | None = None,
         total_steps: int | None = None,
         scaler: GradScaler | None = None,
+        privacy: PrivacyBudget | None = None,
         allow: Allowance | Collection[Allowance] = (),
         sidecar: SidecarOptions | None = None,
     ) -> None:
@@ -170,6 +173,14 @@ class Swarm:
                 "this model uses Opacus, so its batch sizes must stay private: pass Swarm the "
                 "optimizer that make_private returned, even if the loop has other optimizers"
             )
+
+        self._private_optimizers = [inner for inner, size in unwrapped if size is not None]
+        if privacy is not None and not (isinstance(privacy, PrivacyBudget) and is_private):
+            raise ConfigError(
+                "privacy: expected decentra.PrivacyBudget(...), together with the optimizer that "
+                "Opacus' make_private returned"
+            )
+        self._privacy = privacy
 
         keep_differentiable(model)
         roles = assign_roles(model, parameters, personal)
@@ -409,6 +420,8 @@ class Swarm:
             with activity.step("waiting for the run's weights and its peers"):
                 self._session.begin()
                 has_joined = self._session.ending is None and self._session.stop is None
+                if has_joined and self._is_private:
+                    self._guard_privacy()
                 if not self.is_over:  # a peer may rejoin only to report its final validation loss
                     self._plan.wait_for_step()
         except BaseException:
@@ -617,6 +630,21 @@ class Swarm:
         session = self._session
         self._feeder.mode = SyncDataMode(session, self._plan, self._checks, self._is_private)
         self._evaluations.mode = SyncEvaluation(session)
+
+    def _guard_privacy(self) -> None:
+        if self._privacy is None:
+            self._checks.tell(NO_BUDGET)
+            return
+        session = self._session
+        guard = session.privacy = PrivacyGuard(self._privacy, session.channel.ranks)
+        self._hooks.enter_context(guard.open(Path(session.state_dir)))
+
+        def check_step(*_: object) -> None:
+            if session.ending is None:  # later steps are never sent
+                guard.check_step(self._plan.num_trained_steps)
+
+        for optimizer in self._private_optimizers:
+            self._hooks.enter_context(optimizer.register_step_pre_hook(check_step))
 
     def _register_hooks(self) -> None:
         model = self._model.model
