@@ -1,6 +1,7 @@
 """Prints the results and errors of commands, as text or as JSON."""
 
 import json
+import shlex
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
@@ -68,7 +69,7 @@ def format_join_command(invite: str, *, has_custom_loops: bool) -> str:
     """Returns the command that joins a run, or a line of Python for custom training loops."""
     if has_custom_loops:
         return f"with decentra.Swarm({invite!r}, model, optimizer):"
-    return f"decentra join {invite}"
+    return f"decentra join {shlex.quote(invite)}"
 
 
 def _printable(text: str) -> str:

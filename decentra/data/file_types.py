@@ -34,6 +34,25 @@ _OFFICE_SUFFIXES = (
 _ARCHIVE_SUFFIXES = (".zip", ".tar", ".tgz", ".tbz2", ".txz", ".7z", ".rar")
 
 
+# Unlike those of source code, these suffixes are rare in the names of repositories on the Hub.
+_DATA_SUFFIXES = frozenset(
+    (
+        *(".txt", ".text", ".md", ".html", ".xlsx", ".xlsm", ".parquet", ".arrow"),
+        *(".safetensors", ".gguf", ".invite", ".toml"),
+        *_TEXT_TABLE_SUFFIXES,
+        *COMPRESSED_SUFFIXES,
+        *OTHER_SPREADSHEET_SUFFIXES,
+        *_OFFICE_SUFFIXES,
+        *_ARCHIVE_SUFFIXES,
+    )
+)
+
+
+def has_file_suffix(name: str) -> bool:
+    """Returns whether a name ends like that of a file with data, weights or settings."""
+    return Path(name).suffix.lower() in _DATA_SUFFIXES
+
+
 def get_suffix(path: Path) -> str:
     """Returns a file's suffix in lower case.
 

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from decentra.data.file_types import has_file_suffix
 from decentra.data.report import RowReport, add_to_tally
 from decentra.errors import DataError
 
@@ -54,6 +55,26 @@ def is_hub_name(name: str) -> bool:
     return re.fullmatch(r"[\w.-]+/[\w.-]+", name) is not None and not name.startswith(".")
 
 
+def describe_missing_path(name: str) -> str:
+    """Returns an error message if a name that does not exist looks like a local path, or "".
+
+    Such a name may be private, so it must not be looked up on the Hub. A name with `@revision` is
+    never a path.
+    """
+    owner = name.partition("/")[0]
+    problem = f"{name:.200}: no such file or folder; check the path"
+    if "@" in name and is_hub_name(name.partition("@")[0]):
+        return ""
+    if has_file_suffix(name) or (owner != name and not is_hub_name(name)):
+        return problem
+    if os.path.lexists(owner):
+        return (
+            f"{problem}. It was not looked up on the Hugging Face Hub, because {owner} exists "
+            "here; if you meant the Hub, run the command in another folder"
+        )
+    return ""
+
+
 def split_location(location: str | Path) -> tuple[Path, str | None]:
     """Parses `NAME:SPLIT` into a path and a split. The split is None for any other location."""
     sheet = re.fullmatch(r"(.+\.xls[xm]):([^:/]+)", str(location), re.IGNORECASE)
@@ -74,13 +95,17 @@ def check_permitted(path: str | Path) -> None:
 
 
 def check_locations(locations: Sequence[str | Path]) -> None:
-    """Raises DataError if a location is neither an accessible path nor a well-formed Hub ID."""
+    """Raises DataError if a location is neither an accessible path nor a likely Hub ID."""
     for location in locations:
         path, _ = split_location(location)
         check_permitted(path)
-        may_be_on_hub = is_hub_name(str(location).partition(":")[0])
-        if not path.exists() and not may_be_on_hub:
+        if path.exists():
+            continue
+        name = str(location).partition(":")[0]
+        if not is_hub_name(name):
             raise DataError(f"{path}: no such file or folder; check the path")
+        if problem := describe_missing_path(name):
+            raise DataError(problem)
 
 
 def check_not_pointer(path: Path) -> None:

@@ -17,7 +17,7 @@ from pathlib import Path
 lazy from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_cache
 
 from decentra.config import is_pinned_hub_name
-from decentra.data.files import check_permitted
+from decentra.data.files import check_permitted, describe_missing_path
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
 from decentra.hub.error_mapping import map_hub_errors
@@ -238,6 +238,9 @@ def _local_folder(source: Path | str) -> Path | None:
 
     A run specifies its model as `owner/name@commit`. A string of that form is never treated as a
     local path.
+
+    Raises:
+        ConfigError: `source` looks like a local path, but is not a folder.
     """
     if isinstance(source, Path):
         return source
@@ -245,7 +248,13 @@ def _local_folder(source: Path | str) -> Path | None:
     if is_pinned_hub_name(source):
         return None
     check_permitted(folder / CONFIG_FILE)
-    return folder if folder.is_dir() else None
+    if folder.is_dir():
+        return folder
+    if folder.exists():
+        raise ConfigError(f"{source}: expected a model's folder, got a file")
+    if problem := describe_missing_path(source):
+        raise ConfigError(problem)
+    return None
 
 
 def _list_files(

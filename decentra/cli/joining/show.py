@@ -39,7 +39,7 @@ lazy from decentra.cli.requirements import (
 )
 lazy from decentra.config import Manifest, RunKind
 lazy from decentra.config.resolve import resolve
-lazy from decentra.data.files import is_hub_name
+lazy from decentra.data.files import describe_missing_path, is_hub_name
 lazy from decentra.deltas.fragments.layout import Layout
 lazy from decentra.deltas.fragments.unshared import describe_names, to_patterns
 lazy from decentra.devices.forecast import forecast_resources
@@ -136,6 +136,7 @@ def show(
         print_json(_to_json(invite, manifest, state, clock_offset_s) | {"tensors": tensors or None})
     else:
         _print_description(invite, manifest, state, tensors)
+        print(f"\n{_describe_joining(invite_source, invite, manifest)}")
 
 
 def _is_model(source: str) -> bool:
@@ -144,8 +145,8 @@ def _is_model(source: str) -> bool:
     if os.path.isdir(path):
         has_model = any(any(Path(path).glob(pattern)) for pattern in MODEL_FILES)
         return has_model and not Path(path, MANIFEST_FILE).exists()
-    is_in_local_folder = os.path.isdir(os.path.dirname(path))
-    return is_hub_name(source.partition("@")[0]) and not (is_in_local_folder or is_invite(source))
+    is_local = os.path.lexists(path) or describe_missing_path(source)
+    return is_hub_name(source.partition("@")[0]) and not (is_local or is_invite(source))
 
 
 def _read_run(source: str) -> tuple[Invite, Manifest, RunState, float]:
@@ -294,13 +295,21 @@ def _print_description(
             "withdrawal": describe_withdrawal(manifest),
         }
     )
+
+
+def _describe_joining(source: str, invite: Invite, manifest: Manifest) -> str:
+    """Returns how to join. People forward the summary, so only the organiser's has an invite."""
     if not invite.services:
-        print("\n'decentra host' starts the run, and prints its invites")
-        return
-    # This is not in the table, which would wrap the invite at the edge of the terminal.
-    encoded = invite.for_others().encode()
-    command = format_join_command(encoded, has_custom_loops=_has_custom_loops(manifest))
-    print(f"\njoin with:\n\n{command}")
+        return "'decentra host' starts the run, and prints its invites"
+    argument = source.strip()
+    introduction = "join with:"
+    if organiser_folder(source) is not None:
+        argument = invite.for_others().encode()
+    elif is_invite(source):
+        argument = "INVITE"
+        introduction = "save the invite to a file, and pass its path as INVITE:"
+    command = format_join_command(argument, has_custom_loops=_has_custom_loops(manifest))
+    return f"{introduction}\n\n{command}"
 
 
 def _has_custom_loops(manifest: Manifest) -> bool:

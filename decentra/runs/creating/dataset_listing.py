@@ -22,6 +22,7 @@ from decentra.config import ColumnMap, DatasetSpec, parse_config
 from decentra.config.columns import get_roles
 from decentra.config.dataset import MAX_COLUMNS, MAX_FILES, is_plain_text, quote_path
 from decentra.data import preferences
+from decentra.data.files import describe_missing_path
 from decentra.data.normalize import find_non_votes
 from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES, PIECE_BYTES, check_text_type
 from decentra.data.public import hub_folder_url
@@ -130,6 +131,8 @@ def list_dataset(
         )
     has_hub_name = len(names) == 1 and _HUB_NAME.fullmatch(names[0])
     if has_hub_name and not Path(names[0]).exists():
+        if problem := describe_missing_path(names[0]):
+            raise ConfigError(f"--dataset: {problem}")
         listing = _list_hub(names[0], config, split)
     else:
         retrier = Retrier(describe_server(names[0]), is_known=False)
