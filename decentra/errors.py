@@ -27,6 +27,7 @@ class ExitCode(IntEnum):
     STOPPED = 7
     NO_RESULT = 8
     NO_MEMORY = 9
+    PREEMPTED = 10
 
 
 class DecentraError(Exception):

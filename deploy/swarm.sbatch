@@ -1,8 +1,10 @@
 #!/bin/bash
 # Runs ten peers of the same run on a Slurm cluster, with one GPU each. Usage:
-#   sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER
-# INVITE_FILE must contain an invite for ten peers, created with 'decentra invite RUN --uses 10'.
-# Each task has its own state directory, so a requeued job resumes where it stopped.
+#   sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER [OPTIONS OF join]
+# INVITE_FILE contains either one named invite for each task, or one invite for ten peers, which
+# 'decentra invite RUN --uses 10' creates. Each task has its own state directory in DECENTRA_STATE;
+# choose another folder for each run. Five minutes before its time limit, the job leaves the run and
+# requeues itself.
 #SBATCH --job-name=decentra
 #SBATCH --ntasks=10
 #SBATCH --gpus-per-task=1
@@ -10,20 +12,39 @@
 #SBATCH --mem-per-cpu=4G
 #SBATCH --time=24:00:00
 #SBATCH --requeue
-#SBATCH --signal=B:INT@120
+#SBATCH --signal=TERM@300
+#SBATCH --open-mode=append
 #SBATCH --output=decentra-%j.log
 set -euo pipefail
 
-invite=${1:?usage: sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER}
-text=${2:?usage: sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER}
+usage="usage: sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER [OPTIONS OF join]"
+invite=${1:?$usage}
+text=${2:?$usage}
+shift 2
 state=${DECENTRA_STATE:-$HOME/decentra-state}
 export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
 
-# Slurm sends --signal to this shell. Forward it to srun so that the peers shut down cleanly.
-# Without --disable-status, srun would treat the first SIGINT as a request for the task status.
-trap 'kill -INT "$step"; wait "$step"' INT TERM
-srun --disable-status --kill-on-bad-exit=0 bash -c '
-    exec decentra join "$1" --name "peer-$SLURM_PROCID" --dir "$3/peer-$SLURM_PROCID" --data "$2" --log-json
-' peer "$invite" "$text" "$state" &
-step=$!
-wait "$step"
+# Task N takes invite N of the file, or its only invite. It passes that on in a private file.
+task='
+set -euo pipefail
+mapfile -t invites < <(grep -oE "decentra[0-9]+_[A-Za-z0-9_-]+" "$1")
+folder=$2/peer-$SLURM_PROCID
+invite=$1
+if (( ${#invites[@]} > 1 )); then
+    invite=$folder.invite
+    mkdir -p "$2"
+    (umask 077; echo "${invites[SLURM_PROCID]:?the file has fewer invites than tasks}" > "$invite")
+fi
+exec decentra join "$invite" --dir "$folder" --log-json "${@:3}"
+'
+trap : TERM  # Wait for the tasks, which get the signal too.
+status=0
+srun --kill-on-bad-exit=0 bash -c "$task" task "$invite" "$state" --data "$text" "$@" || status=$?
+
+# 10 means that SIGTERM has stopped a peer before its work was done, and 130 that it did so during
+# the start. 'scancel' sends the same signal, but changes the job's state.
+if [[ $status == 10 || $status == 130 ]]; then
+    job=$(scontrol show job "$SLURM_JOB_ID" || true)
+    [[ $job =~ JobState=(CANCELLED|COMPLETING) ]] || scontrol requeue "$SLURM_JOB_ID"
+fi
+exit "$status"

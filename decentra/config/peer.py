@@ -151,6 +151,14 @@ class PeerConfig(_LinkConfig):
         description="separate validation data of earlier versions, as NAME=PATH; its rows are "
         "validated as the set NAME",
     )
+    compare_alone: bool = Field(
+        False,
+        description="after a sync fine-tuning run, train its recipe on this peer's data alone, and "
+        "compare the two models",
+    )
+    test_data: tuple[str, ...] = Field(
+        (), description="the data for that comparison; default: this peer's held-out rows"
+    )
     accept_forgetting: bool = Field(
         False,
         description="train without the rows that this peer contributed to earlier versions, "
@@ -194,6 +202,8 @@ class PeerConfig(_LinkConfig):
             raise ValueError("eval_data requires local training data; pass it with --data")
         if NO_EVAL_DATA in self.eval_data and len(self.eval_data) > 1:
             raise ValueError(f"eval_data: expected either files or '{NO_EVAL_DATA}', got both")
+        if self.test_data and not self.compare_alone:
+            raise ValueError("test_data has no effect without --compare-alone")
         if self.earlier and not self.data:
             raise ValueError("earlier data requires local training data; pass it with --data")
         if len(self.earlier) > MAX_EARLIER_SETS:
@@ -228,7 +238,7 @@ class PeerConfig(_LinkConfig):
 
     @property
     def locations(self) -> list[str]:
-        """The files and folders from which the peer reads training and validation data."""
+        """The files and folders from which the peer reads data."""
         earlier_locations = [
             location
             for earlier_set in self.earlier
@@ -238,6 +248,7 @@ class PeerConfig(_LinkConfig):
             *self.data,
             *(location for location in self.eval_data if location != NO_EVAL_DATA),
             *earlier_locations,
+            *self.test_data,
         ]
 
     @property

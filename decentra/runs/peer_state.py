@@ -47,6 +47,11 @@ def state_dir(run: RunId, config: PeerConfig) -> Path:
     return config.dir or peers_folder(run) / config.peer_name
 
 
+def comparison_folder(root: Path, run: RunId) -> Path:
+    """Returns the folder of `join --compare-alone` in a state directory."""
+    return root / f"alone-{run[:8]}"
+
+
 def check_state_dir(root: Path) -> None:
     """Raises VersionMismatch if this release must not write to a host's or peer's directory."""
     check_understood(root, MANIFEST_FILE, BLOBS_DIR)

@@ -12,9 +12,10 @@ import time
 from contextlib import suppress
 from typing import NoReturn
 
+SIGTERM_NAME = "SIGTERM"
 SIGNAL_NAMES = {
     signal.SIGINT: "Ctrl-C",
-    signal.SIGTERM: "SIGTERM",
+    signal.SIGTERM: SIGTERM_NAME,
     signal.SIGHUP: "the terminal closed",
 }
 EXIT_CODE = 130
@@ -23,12 +24,26 @@ EXIT_CODE = 130
 CLEAN_UP_S = 1.5
 
 was_received = False  # whether one of the signals has arrived
+exit_code = EXIT_CODE  # the code for the signal that has arrived
+_sigterm_exit_code = EXIT_CODE
 
 
 def listen() -> None:
     """Makes each of the signals raise `KeyboardInterrupt` in the main thread."""
     for number in handled_signals():
         signal.signal(number, _on_signal)
+
+
+def set_sigterm_exit_code(code: int) -> None:
+    """Gives SIGTERM its own exit code, for a command that a scheduler should start again."""
+    global _sigterm_exit_code
+    _sigterm_exit_code = code
+
+
+def note_signal(number: int) -> None:
+    """Selects the exit code of `end`. Every handler of these signals calls this."""
+    global exit_code
+    exit_code = _sigterm_exit_code if number == signal.SIGTERM else EXIT_CODE
 
 
 def restore_default_handlers() -> None:
@@ -50,11 +65,12 @@ def end() -> NoReturn:
     """Prints that the command was interrupted, and exits without waiting for any thread."""
     with suppress(OSError):
         os.write(2, b"decentra: interrupted\n")
-    os._exit(EXIT_CODE)
+    os._exit(exit_code)
 
 
-def _on_signal(_number: int, _frame: object) -> None:
+def _on_signal(number: int, _frame: object) -> None:
     global was_received
+    note_signal(number)
     if was_received:
         end()
     was_received = True

@@ -32,6 +32,7 @@ FALLBACK_NOTE = "fallback"
 FALLBACK_VARIABLE = "DECENTRA_FALLBACK"  # tells a restarted process what to avoid; see `Fallback`
 UNCOMPILED = "uncompiled"
 FP32 = "fp32"
+PREEMPTED_NOTE = "preempted"  # SIGTERM has ended the peer before its work was done
 MEETING_POLL_S = 0.05
 DISCONNECT_TIMEOUT_S = 10.0
 # Each of these makes a process a rank for `accelerate.PartialState` or for this module.

@@ -12,9 +12,10 @@ import json
 import math
 import shutil
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from transformers import TrainerCallback
 from decentra.config import Manifest, PeerConfig, Settings, merge_settings
 from decentra.config.resolve import resolve
 from decentra.data.report import RowReport
+from decentra.deltas.fragments.layout import Layout
 from decentra.errors import ConfigError, IntegrityError, TrainingError
 from decentra.hub import sanitiser
 from decentra.hub.auxiliary_files import small_files_to_fetch
@@ -82,6 +84,25 @@ class AdapterRecipe:
     settings: Settings = field(default_factory=dict)
 
 
+@dataclass(frozen=True)
+class StartingPoint:
+    """The recipe and the initial weights of a training on one machine.
+
+    Attributes:
+        run: The run whose model, tokenizer and training arguments are used.
+        layout: The run's fragments.
+        read_weights: Returns the initial weights.
+        base: An adapter's base model: a folder, or `name@commit` on the Hub.
+        num_epochs: The number of epochs to train.
+    """
+
+    run: Run
+    layout: Layout
+    read_weights: Callable[[], Weights]
+    base: str | None
+    num_epochs: int
+
+
 def train_standalone(
     target: Path, recipe: AdapterRecipe, peer: PeerConfig, extra_files: Mapping[str, bytes]
 ) -> ResultReport:
@@ -107,35 +128,65 @@ def train_standalone(
     name = target.resolve().name
     with _workspace(target) as workspace:
         source = _create_run_once(workspace, name, recipe)
-        with open_run(source.root) as run, wrap_libraries():
+        with open_run(source.root) as run:
             manifest = run.manifest
             check_earlier_rows(manifest, run.folder, peer, is_alone=True)
-            sft = peer.sft | {"seed": manifest.seed % NUM_TRAINER_SEEDS}
-            if needs_output_dir(sft):  # Logs name this machine, so they stay out of the model.
-                sft.setdefault("output_dir", f"{target.resolve()}-logs")
-            resolved = {"sft": sft, "num_experts": manifest.model.num_experts or None}
-            trainer = make_trainer(run, peer.model_copy(update=resolved), swarm_options=None)
-            repeats = trainer.report_repeats("the dataset", len(trainer.train_dataset))
-            datasets = {"train": trainer.train_dataset, "held_out": trainer.eval_dataset}
-            datasets |= {f"earlier/{key}": rows for key, rows in trainer.earlier_sets.items()}
-            splits = {key: [hash_rows(rows)] for key, rows in datasets.items() if rows}
-            folder = source.root.with_name(hash_inputs(str(peer.sft), [splits]))
-            if not _has_checkpoint(folder) and _has_checkpoint(workspace):
-                activity.print_line("the data or options have changed; restarting training")
-            model = SimulatedModel(trainer.model, source.layout(manifest))
-            model.load(read_initial_weights(source, manifest))
-            if trainer.replay is not None:  # sample before a checkpoint replaces these weights
-                trainer.replay.sample(trainer.accelerator)
-            checkpoints = _Checkpoints(folder, model)
-            _Epochs(trainer, name, checkpoints).train()
+            start = StartingPoint(
+                run=run,
+                layout=source.layout(manifest),
+                read_weights=partial(read_initial_weights, source, manifest),
+                base=_get_base(manifest, recipe.model),
+                num_epochs=manifest.stop.num_sync_rounds,
+            )
+            return _train(target, source.root.parent, workspace, start, peer, extra_files)
 
-            report = report_standalone(manifest, name, checkpoints.scores, repeats)
-            state = to_state_dict(model.layout, checkpoints.get_weights(report["round"]))
-            with atomic_folder(target) as draft:
-                write_row_arguments(draft, {**(manifest.sft or {}), **peer.sft})
-                _export(draft, run, state, report, _get_base(manifest, recipe.model), peer.name)
-                write_prompt_format(draft, trainer.prompt_format)
-                sanitiser.write(draft, extra_files)
+
+def train_from(target: Path, start: StartingPoint, peer: PeerConfig) -> ResultReport:
+    """Like `train_standalone`, but with the recipe and the initial weights of an existing run."""
+    check_target(target)
+    with _workspace(target) as workspace:
+        return _train(target, workspace, workspace, start, peer, {})
+
+
+@wrap_libraries()
+def _train(
+    target: Path,
+    recipe_folder: Path,
+    workspace: Path,
+    start: StartingPoint,
+    peer: PeerConfig,
+    extra_files: Mapping[str, bytes],
+) -> ResultReport:
+    """Trains and exports. `recipe_folder` is the part of the workspace for this recipe."""
+    run = start.run
+    manifest = run.manifest
+    name = target.resolve().name
+    sft = peer.sft | {"seed": manifest.seed % NUM_TRAINER_SEEDS}
+    if needs_output_dir(sft):  # Logs name this machine, so they stay out of the model.
+        sft.setdefault("output_dir", f"{target.resolve()}-logs")
+    resolved = {"sft": sft, "num_experts": manifest.model.num_experts or None}
+    trainer = make_trainer(run, peer.model_copy(update=resolved), swarm_options=None)
+    repeats = trainer.report_repeats("the dataset", len(trainer.train_dataset))
+    datasets = {"train": trainer.train_dataset, "held_out": trainer.eval_dataset}
+    datasets |= {f"earlier/{key}": rows for key, rows in trainer.earlier_sets.items()}
+    splits = {key: [hash_rows(rows)] for key, rows in datasets.items() if rows}
+    folder = recipe_folder / hash_inputs(str(peer.sft), [splits])
+    if not _has_checkpoint(folder) and _has_checkpoint(workspace):
+        activity.print_line("the data or options have changed; restarting training")
+    model = SimulatedModel(trainer.model, start.layout)
+    model.load(start.read_weights())
+    if trainer.replay is not None:  # sample before a checkpoint replaces these weights
+        trainer.replay.sample(trainer.accelerator)
+    checkpoints = _Checkpoints(folder, model)
+    _Epochs(trainer, name, checkpoints, start.num_epochs).train()
+
+    report = report_standalone(manifest, name, checkpoints.scores, repeats)
+    state = to_state_dict(model.layout, checkpoints.get_weights(report["round"]))
+    with atomic_folder(target) as draft:
+        write_row_arguments(draft, {**(manifest.sft or {}), **peer.sft})
+        _export(draft, run, state, report, start.base, peer.name)
+        write_prompt_format(draft, trainer.prompt_format)
+        sanitiser.write(draft, extra_files)
     return report
 
 
@@ -259,19 +310,22 @@ class _Checkpoints:
 class _Epochs(TrainerCallback):
     """Trainer callback that resumes training, runs validation and saves periodic checkpoints."""
 
-    def __init__(self, trainer: SwarmTrainer, name: str, checkpoints: _Checkpoints) -> None:
+    def __init__(
+        self, trainer: SwarmTrainer, name: str, checkpoints: _Checkpoints, num_epochs: int
+    ) -> None:
         assert trainer.steps_per_epoch is not None, "expected a local dataset"
         self._trainer = trainer
         self._name = name
         self._checkpoints = checkpoints
         self._steps_per_epoch = trainer.steps_per_epoch
+        self._rules = replace(resolve(trainer.manifest).slices, num_rounds=num_epochs)
         self._save_at = -math.inf
 
     def train(self) -> None:
         """Runs the training steps that remain after the latest checkpoint."""
         trainer = self._trainer
         trainer.first_step = self._checkpoints.num_steps
-        num_steps = self._steps_per_epoch * trainer.manifest.stop.num_sync_rounds
+        num_steps = self._steps_per_epoch * self._rules.num_rounds
         trainer.args.max_steps = num_steps - trainer.first_step
         if trainer.args.max_steps:
             trainer.add_callback(self)
@@ -296,8 +350,7 @@ class _Epochs(TrainerCallback):
         checkpoints = self._checkpoints
         checkpoints.num_steps += 1
         epoch, steps_into_epoch = divmod(checkpoints.num_steps, self._steps_per_epoch)
-        rules = resolve(self._trainer.manifest).slices
-        is_validated = not steps_into_epoch and results.is_validated(rules, epoch)
+        is_validated = not steps_into_epoch and results.is_validated(self._rules, epoch)
         if is_validated:
             checkpoints.save(epoch)
             self._validate(epoch)
@@ -352,7 +405,7 @@ def _export(
     run: Run,
     state: Mapping[str, torch.Tensor],
     report: ResultReport,
-    base: str,
+    base: str | None,
     contributor: str | None,
 ) -> None:
     files = {name: (run.folder / name).read_bytes() for name in small_files_to_fetch(run.manifest)}

@@ -41,6 +41,10 @@ from decentra.train.trainer import SwarmTrainer
 
 MAX_SCORED_TRAINING_ROWS = 100
 PROGRESS_INTERVAL_S = 5.0  # leaves time for one more step within `activity.MAX_SILENCE_S`
+NO_ROWS_TO_COMPARE = (
+    "--compare-alone needs rows that are not trained on, and this peer holds out none. Pass some "
+    "with --test-data FILE"
+)
 
 
 @dataclass(frozen=True)
@@ -78,6 +82,7 @@ class _SignalHandler:
     def _on_signal(self, number: int, _frame: object) -> None:
         if self.signal_name and number == signal.SIGTERM:
             return  # a rank receives SIGTERM from systemd, and again from its launcher
+        interrupts.note_signal(number)
         if self.signal_name or self.training is None:  # no progress to save before joining
             interrupts.end()
         self.signal_name = interrupts.SIGNAL_NAMES[signal.Signals(number)]
@@ -162,6 +167,8 @@ def run_recipe(
     try:
         with wrap_libraries():
             trainer = _make_trainer(invite, config, restart_options)
+            if config.compare_alone and not config.test_data and trainer.eval_dataset is None:
+                raise ConfigError(NO_ROWS_TO_COMPARE)
             signals.training = trainer.swarm_callback
             swarm = _train(trainer)
             training_rows_loss = _evaluate_training_rows(trainer, swarm)

@@ -12,6 +12,7 @@ from tests.support.processes import LocalCluster
 pytestmark = pytest.mark.timeout(200)
 
 EXIT_REFUSED = 4
+EXIT_PREEMPTED = 10
 EXIT_INTERRUPTED = 130
 
 
@@ -27,7 +28,7 @@ def test_signals_end_a_peer_promptly_and_it_can_rejoin(tmp_path: Path) -> None:
 
         assert interrupted.interrupt() < 10.0, interrupted.tail()
         assert interrupted.last_json()["reason"] == "Ctrl-C"
-        assert terminated.interrupt(signal.SIGTERM) < 10.0, terminated.tail()
+        assert terminated.interrupt(signal.SIGTERM, code=EXIT_PREEMPTED) < 10.0, terminated.tail()
         assert terminated.last_json()["reason"] == "SIGTERM"
 
         # A second Ctrl-C ends a peer at once. The code is 0 if it had left by then.
@@ -72,12 +73,12 @@ def test_sigterm_to_all_processes_merges_the_last_steps_or_says_that_it_cannot(
         assert not cluster.status(invite)["contributed"]
         for child in psutil.Process(anna.process.pid).children(recursive=True):
             child.terminate()
-        anna.interrupt(signal.SIGTERM, deadline_s=60)
+        anna.interrupt(signal.SIGTERM, deadline_s=60, code=EXIT_PREEMPTED)
         assert "anna" in cluster.status(invite)["contributed"]
         assert "not merged" not in anna.err
 
         host.kill()
-        ben.interrupt(signal.SIGTERM)
+        ben.interrupt(signal.SIGTERM, code=EXIT_PREEMPTED)
         assert "not merged" in ben.err
 
 
@@ -128,3 +129,20 @@ def test_a_peer_with_one_nan_batch_continues_from_the_runs_weights(tmp_path: Pat
         for command in (broken, healthy, host):
             command.interrupt()
         cluster.assert_nothing_left()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", [["store"], ["join", "--ranks=2"]], ids=" ".join)
+def test_sigterm_has_its_own_exit_code_in_every_kind_of_peer(
+    tmp_path: Path, command: list[str]
+) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        invite = cluster.invite_of(cluster.host(cluster.init()).start())
+        peer = cluster.peer(command[0], invite, "anna", *command[1:]).start()
+        if command[0] == "join":
+            cluster.wait_for("a step", lambda: ": loss" in peer.err, 150)
+        else:
+            cluster.wait_for("the peer", lambda: peer.events("service-connected"))
+        peer.interrupt(signal.SIGTERM, deadline_s=60, code=EXIT_PREEMPTED)
+        assert (peer.last_json()["ok"], peer.last_json()["exit_code"]) == (False, EXIT_PREEMPTED)
+        assert "restarting" not in peer.err

@@ -27,11 +27,11 @@ def test_moments_outlast_signals_and_changes_of_the_ranks(tmp_path: Path) -> Non
         num_steps = load_file(path)[f"{NAME}.step"].item()
         cluster.wait_for("the sidecar to end", lambda: not has_processes(cluster, path.parent))
 
-        for number in (signal.SIGINT, signal.SIGTERM):
+        for number, code in ((signal.SIGINT, 0), (signal.SIGTERM, 10)):
             anna.start()
             cluster.wait_for_deltas(invite, "anna")
-            anna.signal(number)
-            num_steps += anna.wait_for_success(DEADLINE_S)["num_steps"]
+            anna.interrupt(number, DEADLINE_S, code)
+            num_steps += anna.last_json()["num_steps"]
             assert load_file(path)[f"{NAME}.step"] == num_steps
 
         before = load_file(path)

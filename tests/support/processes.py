@@ -178,8 +178,10 @@ class Command:
         self.process.kill()
         self.process.wait()
 
-    def interrupt(self, signal_number: int = SIGINT, deadline_s: float = 30.0) -> float:
-        """Sends Ctrl-C or another signal, and asserts a clean exit.
+    def interrupt(
+        self, signal_number: int = SIGINT, deadline_s: float = 30.0, code: int = 0
+    ) -> float:
+        """Sends Ctrl-C or another signal, and asserts a clean exit with this code.
 
         Returns:
             The seconds until the last output on stderr. The interpreter's own shutdown is left
@@ -187,7 +189,8 @@ class Command:
         """
         start_s = time.time()
         self.signal(signal_number)
-        self.wait_for_success(deadline_s)
+        assert self.exit_code(deadline_s) == code, self.tail()
+        self.last_json()
         assert "Traceback" not in self.err, self.tail()
         return self.err_path.stat().st_mtime - start_s
 

@@ -63,6 +63,14 @@ def test_mounted_configurations_exist_and_load(name: str) -> None:
             load_toml(cls, ROOT / words[words.index(option) + 1].lstrip("/"))
 
 
+def test_no_shipped_file_sets_a_name_that_a_named_invite_would_contradict() -> None:
+    for path in DEPLOY.iterdir():
+        assert not path.is_file() or "--name" not in path.read_text(), path
+    for path in (ROOT / "peers").glob("*.toml"):
+        if "--config" in path.read_text().partition("\n")[0]:
+            assert load_toml(PeerConfig, path).name is None, path
+
+
 def test_the_gpu_trainer_has_a_gpu_and_its_own_image() -> None:
     service = SERVICES["trainer-gpu"]
     (device,) = service["deploy"]["resources"]["reservations"]["devices"]
@@ -98,7 +106,8 @@ def test_a_unit_restarts_neither_after_its_end_nor_after_a_final_error(name: str
     assert service["Restart"] == "on-failure"
     assert set(map(int, service["RestartPreventExitStatus"].split())) == final
     assert NotEnoughMemory.exit_code not in final
-    assert int(service["SuccessExitStatus"]) == interrupts.EXIT_CODE
+    stopped = {interrupts.EXIT_CODE} | ({ExitCode.PREEMPTED} if name == "peer@" else set())
+    assert set(map(int, service["SuccessExitStatus"].split())) == stopped
 
 
 def test_the_unit_of_a_peer_has_no_setting_that_hides_gpus_or_blocks_their_compilers() -> None:

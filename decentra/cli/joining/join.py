@@ -26,6 +26,7 @@ from decentra.cli.app import (
     parse_sft_arguments,
 )
 from decentra.cli.help import with_option_groups
+from decentra.cli.joining import comparison
 from decentra.cli.joining.peer_process import (
     FIRST_CONTACT_S,
     AnnounceOpt,
@@ -35,6 +36,7 @@ from decentra.cli.joining.peer_process import (
     NameOpt,
     PeerOptions,
     WaitOpt,
+    identify_peer,
     peer_config,
     run_attached_sidecar,
 )
@@ -44,8 +46,10 @@ from decentra.cli.joining.trainer_process import (
     train_as_other_rank,
 )
 from decentra.cli.output import print_json
-from decentra.runtime import activity, job
+from decentra.errors import ExitCode
+from decentra.runtime import activity, interrupts, job
 lazy from decentra.cli.models.pull import result_lines
+lazy from decentra.config import PeerConfig
 lazy from decentra.runtime.event_loop import die_with_parent
 lazy from decentra.swarm.trainer_swarm import TrainerSwarm
 
@@ -85,6 +89,18 @@ EarlierEvalDataOpt = Annotated[
         metavar="NAME=PATH",
         help="your --eval-data of an earlier version, to be validated under NAME; repeatable",
     ),
+]
+CompareAloneOpt = Annotated[
+    bool,
+    typer.Option(
+        "--compare-alone",
+        help="after a sync fine-tuning run, train its recipe on your data alone, and print how "
+        "both models do. Nothing is sent. Repeat the command to resume",
+    ),
+]
+TestDataOpt = Annotated[
+    list[str] | None,
+    typer.Option(help="data for --compare-alone; repeatable. Default: your held-out rows"),
 ]
 DatasetOpt = Annotated[
     str | None,
@@ -153,6 +169,10 @@ AttachOpt = Annotated[
         help="run only the sidecar; takes two inherited descriptors and a checksum of the code",
     ),
 ]
+AfterRunOpt = Annotated[
+    bool,
+    typer.Option(comparison.AFTER_RUN_OPTION, hidden=True, help="only run --compare-alone"),
+]
 ForRecipeOpt = Annotated[
     bool,
     typer.Option("--for-recipe", hidden=True, help="with --attach, first fetch the run's files"),
@@ -162,6 +182,7 @@ ForRecipeOpt = Annotated[
 OPTION_GROUPS = {
     "Common options": "--data --columns --name --eval-data --max-steps",
     "Earlier versions": "--earlier-data --earlier-eval-data --accept-forgetting",
+    "After the run": "--compare-alone --test-data",
     "This machine": "--device --bits --num-experts --experts --sft",
     "Several GPUs": "--ranks --strategy --max-restarts",
     "Network": "--up --through-host --outbound-only --listen --announce --wait",
@@ -181,6 +202,8 @@ def join(
     earlier_data: EarlierDataOpt = None,
     earlier_eval_data: EarlierEvalDataOpt = None,
     accept_forgetting: AcceptForgettingOpt = False,
+    compare_alone: CompareAloneOpt = False,
+    test_data: TestDataOpt = None,
     columns: ColumnsOpt = None,
     dataset: DatasetOpt = None,
     device: DeviceOpt = None,
@@ -199,6 +222,7 @@ def join(
     trust_tokenizer: TrustTokenizerOpt = False,
     attach: AttachOpt = None,
     is_for_recipe: ForRecipeOpt = False,
+    is_after_run: AfterRunOpt = False,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
@@ -207,6 +231,7 @@ def join(
 
     Press Ctrl-C once to leave cleanly, or twice to exit immediately. If you join again, the peer
     resumes where it stopped. When the run ends, the model is saved in the state directory.
+    If SIGTERM arrives before the peer's work is done, it leaves cleanly and exits with 10.
     """
     overrides = {
         "name": name,
@@ -219,6 +244,8 @@ def join(
         "earlier_data": earlier_data,
         "earlier_eval_data": earlier_eval_data,
         "accept_forgetting": accept_forgetting or None,
+        "compare_alone": compare_alone or None,
+        "test_data": test_data,
         "columns": parse_columns(columns),
         "dataset": dataset,
         "device": device,
@@ -249,14 +276,61 @@ def join(
         _choose_job_or_local_peer(options.config.ranks)
     if job.FOLDER_VARIABLE in os.environ:
         _exit_with_launcher()
+    if not job.is_under_torchrun():
+        interrupts.set_sigterm_exit_code(ExitCode.PREEMPTED)
+    if options.config.compare_alone:
+        comparison.check_can_compare()
     if job.rank() > 0:
         with job.silenced():
             train_as_other_rank(invite, options)
         return
 
+    if is_after_run:
+        parsed_invite, options = identify_peer(invite, options)
+        comparison.compare_with_alone(invite, parsed_invite, options.config, as_json=as_json)
+    else:
+        _take_part(invite, options, as_json=as_json)
+
+
+def _take_part(invite: str, options: PeerOptions, *, as_json: bool) -> None:
+    """Trains as rank 0 and prints the result. With `--compare-alone`, the comparison follows."""
+    compares = options.config.compare_alone
+    if compares:
+        parsed_invite, options = identify_peer(invite, options)
+        config = options.config
+        number = None if job.is_rank() else comparison.find_ended_round(parsed_invite, config)
+        if number is not None:
+            comparison.save_ended_model(parsed_invite, options, number)
+            comparison.restart_to_compare(invite, parsed_invite, config, None)
+
     started_at = time.monotonic()
     result = train_as_first_rank(invite, options)
-    _print_result(result, seconds=round(time.monotonic() - started_at, 1), as_json=as_json)
+    seconds = round(time.monotonic() - started_at, 1)
+    is_preempted = _is_preempted(result, options.config)
+    summary = _to_json(result, seconds, ExitCode.PREEMPTED if is_preempted else ExitCode.OK)
+    if not as_json:
+        _print_result(result, seconds)
+    if compares and result.outcome.swarm.result.get("is_over") and not result.outcome.signal_name:
+        comparison.restart_to_compare(invite, parsed_invite, config, summary)
+    if compares:
+        activity.print_line("--compare-alone follows the run's end; repeat this command for it")
+    if as_json:
+        print_json(summary | {"comparison": None} if compares else summary)
+    if is_preempted and job.is_under_torchrun():
+        # torchrun would restart a rank that exits with any other code than 0.
+        job.write_note(job.PREEMPTED_NOTE, "")
+    elif is_preempted:
+        raise typer.Exit(ExitCode.PREEMPTED)
+
+
+def _is_preempted(result: JoinResult, config: PeerConfig) -> bool:
+    """Returns whether SIGTERM has ended this peer while it still has work to do."""
+    outcome = result.outcome
+    if outcome.signal_name != interrupts.SIGTERM_NAME:
+        return False
+    if outcome.swarm.result.get("is_over"):
+        return config.compare_alone
+    return config.max_steps is None or outcome.num_steps < config.max_steps
 
 
 def _choose_job_or_local_peer(num_ranks: int | None) -> None:
@@ -282,27 +356,35 @@ def _exit_with_launcher() -> None:
     die_with_parent()
 
 
-def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
+def _describe_reason(result: JoinResult) -> str:
+    return result.outcome.signal_name or result.outcome.swarm.reason or "all steps are complete"
+
+
+def _to_json(result: JoinResult, seconds: float, exit_code: ExitCode) -> dict[str, Any]:
     outcome = result.outcome
     swarm = outcome.swarm
-    reason = outcome.signal_name or swarm.reason or "all steps are complete"
+    summary = {
+        "ok": exit_code is ExitCode.OK,
+        "exit_code": int(exit_code),
+        "reason": _describe_reason(result),
+        "num_steps": outcome.num_steps,
+        "losses": outcome.losses,
+        "seconds": seconds,
+        "time_spent": swarm.time_breakdown.total().fractions(),
+        "model": result.model,
+        "own_rows_loss": outcome.training_rows_loss,
+        "result": result.summary.get("result"),
+        "held_out_loss": result.held_out_loss,
+        "initial_held_out_loss": swarm.evaluations.initial_loss,
+    }
+    return swarm.result | summary | swarm.metrics()
+
+
+def _print_result(result: JoinResult, seconds: float) -> None:
+    outcome = result.outcome
+    swarm = outcome.swarm
+    reason = _describe_reason(result)
     time_fractions = swarm.time_breakdown.total().fractions()
-    if as_json:
-        summary = {
-            "ok": True,
-            "reason": reason,
-            "num_steps": outcome.num_steps,
-            "losses": outcome.losses,
-            "seconds": seconds,
-            "time_spent": time_fractions,
-            "model": result.model,
-            "own_rows_loss": outcome.training_rows_loss,
-            "result": result.summary.get("result"),
-            "held_out_loss": result.held_out_loss,
-            "initial_held_out_loss": swarm.evaluations.initial_loss,
-        }
-        print_json(swarm.result | summary | swarm.metrics())
-        return
     if time_fractions:
         activity.print_line(
             f"time: {time_fractions['steps']:.0%} in steps, "

@@ -72,17 +72,19 @@ def restart_join(invite: str, options: Sequence[str], variables: Mapping[str, st
     _replace_process([*_COMMAND, "join", INVITE_PLACEHOLDER, *options], invite, variables)
 
 
-def restart_on_one_device(device: str) -> None:
+def restart_on_one_device(device: str, arguments: Sequence[str] = (), invite: str = "") -> None:
     """Restarts this command with only the best GPU visible, if several are visible.
 
     The transformers `Trainer` would otherwise use all GPUs. `device` is the value of `--device`.
+    The other arguments are as for `restart_with_fallback`, and default to this command's own.
     """
     accelerators = choose_accelerators(
         read_machine(device), PlanRequest(device=device, num_ranks=1)
     )
     if accelerators and len(devices.visible_devices()) > 1:
         variables = devices.narrowed_visibility([accelerators[0].device])
-        _replace_process([*_COMMAND, *sys.argv[1:], "--device", "auto"], "", variables)
+        words = [*(arguments or sys.argv[1:]), "--device", "auto"]
+        _replace_process([*_COMMAND, *words], invite, variables)
 
 
 def restart_with_fallback(
@@ -131,13 +133,16 @@ class _SignalForwarder:
 
     def __init__(self) -> None:
         self.has_signal = False
+        self.exit_code = interrupts.EXIT_CODE  # if the ranks cannot leave cleanly
         for number in interrupts.handled_signals():
             signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, _frame: object) -> None:
         ranks = psutil.Process().children()
+        if number == signal.SIGTERM:
+            self.exit_code = ExitCode.PREEMPTED
         if not ranks:
-            raise SystemExit(interrupts.EXIT_CODE)
+            raise SystemExit(int(self.exit_code))
         for rank in ranks:
             with suppress(psutil.NoSuchProcess):
                 rank.send_signal(signal.SIGKILL if self.has_signal else number)
@@ -178,10 +183,11 @@ def _supervise(num_ranks: int, max_restarts: int, options: Sequence[str]) -> int
         with tempfile.TemporaryDirectory(prefix="decentra-job-") as folder:
             failures = _run_ranks(folder, num_ranks, options)
             fallback = job.read_note(folder, job.FALLBACK_NOTE)
+            is_preempted = job.read_note(folder, job.PREEMPTED_NOTE) is not None
         if not failures:
-            return ExitCode.OK
+            return ExitCode.PREEMPTED if is_preempted else ExitCode.OK
         if signals.has_signal:
-            return interrupts.EXIT_CODE
+            return signals.exit_code
         final_codes = _FINAL_EXIT_CODES.intersection(failures.values())
         if final_codes:
             return min(final_codes)

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import typer
+
 from decentra.cli.app import (
     InviteArg,
     JsonOpt,
@@ -23,7 +25,8 @@ from decentra.cli.joining.peer_process import (
     run_peer_process,
 )
 from decentra.cli.output import print_json
-from decentra.runtime import activity
+from decentra.errors import ExitCode
+from decentra.runtime import activity, interrupts
 lazy from decentra.ids import short
 lazy from decentra.runs.identity import identify
 
@@ -44,8 +47,10 @@ def store(
     """Keep a second copy of all weights, without training.
 
     With a trusted invite and an open port, a storage peer also aggregates deltas into updates. If
-    the host fails, a new host can continue the run from this peer's state directory.
+    the host fails, a new host can continue the run from this peer's state directory. If SIGTERM
+    arrives before the run is over, the exit code is 10.
     """
+    interrupts.set_sigterm_exit_code(ExitCode.PREEMPTED)
     configure_logging(verbose, log_json)
     overrides = {
         "name": name,
@@ -58,10 +63,13 @@ def store(
     settings = settings.model_copy(update={"name": settings.name or "storage"})
     options = PeerOptions(settings, retry_for_s, verbose, log_json)
     result = run_peer_process(parsed_invite, options)
+    is_preempted = result["reason"] == interrupts.SIGTERM_NAME and not result["is_over"]
+    exit_code = ExitCode.PREEMPTED if is_preempted else ExitCode.OK
     if as_json:
-        print_json(result)
+        print_json(result | {"ok": not exit_code, "exit_code": int(exit_code)})
     else:
         _print_storage_result(result)
+    raise typer.Exit(exit_code)
 
 
 def _print_storage_result(result: dict[str, Any]) -> None:

@@ -29,10 +29,12 @@ from decentra.cli.joining.launcher import (
 from decentra.cli.joining.peer_process import PeerOptions, identify_peer, run_forked_sidecar
 from decentra.cli.joining.privacy import JOIN_NOTICE
 from decentra.data.files import check_locations
-from decentra.errors import ConfigError, DecentraError, PlanFailed
+from decentra.errors import ConfigError, DataError, DecentraError, PlanFailed
 from decentra.runtime import activity, job
 lazy from decentra.cli.models.pull import describe_model
 lazy from decentra.config import Manifest, PeerConfig, RunKind
+lazy from decentra.data.report import RowReport
+lazy from decentra.data.rows import check_is_one_split, read_rows
 lazy from decentra.devices.plan import PlanRequest, fitting_share
 lazy from decentra.devices.survey import choose_ranks, read_machine
 lazy from decentra.ipc.sidecar import (
@@ -121,10 +123,11 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
             fetched = sidecar.wait_for_files()
             manifest = cached_manifest(parsed_invite.run_id)
             assert manifest is not None
-            _check_options(manifest, config)
+            check_options(manifest, config)
             check_earlier_rows(manifest, model_folder(parsed_invite.run_id), config)
+            _check_test_data(config)
         config = confirm_dataset(manifest, config, fetched.plans)
-        words = _current_options(invite, config)
+        words = current_options(invite, config)
         if not job.is_rank():
             with activity.announce("detecting this machine's devices"):
                 _restart_on_chosen_devices(parsed_invite, manifest, words, config, sidecar)
@@ -178,7 +181,7 @@ def _start_sidecar(invite: str, parsed_invite: Invite, options: PeerOptions) -> 
     )
 
 
-def _check_options(manifest: Manifest, config: PeerConfig) -> None:
+def check_options(manifest: Manifest, config: PeerConfig) -> None:
     """Raises ConfigError for options that this run cannot use."""
     if manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
@@ -197,11 +200,25 @@ def _check_options(manifest: Manifest, config: PeerConfig) -> None:
         )
     if config.experts is not None:
         check_experts(config.experts, manifest.expert_groups())
+    if config.compare_alone and not (manifest.is_sync and manifest.model.is_pretrained):
+        raise ConfigError(
+            "--compare-alone is for sync runs that fine-tune a model, and this run "
+            f"{'trains from scratch' if manifest.is_sync else 'is async'}"
+        )
     if not config.data and manifest.dataset is None:
         raise ConfigError("this run trains on its peers' own data: pass yours with --data")
 
 
-def _current_options(invite: str, config: PeerConfig) -> list[str]:
+def _check_test_data(config: PeerConfig) -> None:
+    """Reads the test data, so that a problem with it does not show only after the run."""
+    if config.test_data:
+        check_is_one_split(config.test_data)
+        report = RowReport()
+        if not sum(1 for _ in read_rows(config.test_data, report, config.columns)):
+            raise DataError(f"--test-data has no usable rows; {report}")
+
+
+def current_options(invite: str, config: PeerConfig) -> list[str]:
     """Returns the command-line options that restart `join` as the same peer."""
     words = sys.argv[1:]
     if "join" not in words:
@@ -293,11 +310,11 @@ def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions
     if not result.get("is_over") or outcome.signal_name:
         return JoinResult(outcome)
     root = Path(result["state_dir"]).absolute()
-    return JoinResult(outcome, _save_model(invite, root, options))
+    return JoinResult(outcome, save_model(invite, root, options))
 
 
 @activity.announce("saving the model")
-def _save_model(invite: Invite, root: Path, options: PeerOptions) -> dict[str, Any] | None:
+def save_model(invite: Invite, root: Path, options: PeerOptions) -> dict[str, Any] | None:
     """Saves the final model and returns its summary. On failure, prints why and returns None."""
     interrupts.listen()
     configure_plain_logging(options.verbose, options.log_json)

@@ -176,9 +176,9 @@ def _summary_json(pooled: Comparison, labels: _Labels, *, with_chrf: bool) -> di
         "num_left_out": sum(report.num_left_out for report in pooled.reports),
         "num_cut": sum(report.num_cut for report in pooled.reports),
         "num_routed": pooled.num_routed,
-        **_metrics_json(first),
-        "base": None if base is None else _metrics_json(base),
-        "difference": None if base is None else _metrics_json(first.minus(base)),
+        **metrics_json(first),
+        "base": None if base is None else metrics_json(base),
+        "difference": None if base is None else metrics_json(first.minus(base)),
         "chrf": chrf,
     }
 
@@ -194,13 +194,14 @@ def _results_json(
                 "model": labels.names[index],
                 "is_base": index == labels.base_index,
                 "num_rows": result.num_rows,
-                **_metrics_json(scores),
+                **metrics_json(scores),
                 "chrf": result.chrf(index) if with_chrf else None,
-                "difference": _metrics_json(result.scores[0].minus(scores)) if index else None,
+                "difference": metrics_json(result.scores[0].minus(scores)) if index else None,
             }
 
 
-def _metrics_json(scores: Scores) -> dict[str, float | None]:
+def metrics_json(scores: Scores) -> dict[str, float | None]:
+    """Returns the loss and the exact match, each with its standard error."""
     match = scores.exact_match
     return {
         "loss": scores.loss.value,
@@ -275,8 +276,8 @@ def _score_lines(
     """Yields each model's figures, followed by the first model's paired difference to each."""
 
     def line(label: str, scores: Scores, chrf: float | None = None) -> tuple[str, ...]:
-        loss = _format(scores.loss, scale=1, digits=3)
-        match = _format(scores.exact_match, scale=100, digits=1)
+        loss = format_estimate(scores.loss, scale=1, digits=3)
+        match = format_estimate(scores.exact_match, scale=100, digits=1)
         return label, loss, match, "" if chrf is None else f"{chrf:.1f}"
 
     titles = _titles(labels)
@@ -288,7 +289,8 @@ def _score_lines(
         yield line(label, result.scores[0].minus(result.scores[index]))
 
 
-def _format(estimate: Estimate | None, *, scale: int, digits: int) -> str:
+def format_estimate(estimate: Estimate | None, *, scale: int, digits: int) -> str:
+    """Returns a mean and its standard error, multiplied by `scale`, or "-" if it is unknown."""
     if estimate is None:
         return "-"
     values = [value for value in astuple(estimate) if value is not None]

@@ -5,11 +5,17 @@ from typing import Any
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError, Refused, Unreachable
+from decentra.ids import RunId
 from decentra.protocol.auth.invite import Invite
 from decentra.runs.exporting import export
 from decentra.runs.peer_state import delete_weights, has_large_weights
 from decentra.runtime.event_loop import locked_dir
 from decentra.runtime.logs import LogEvents
+
+
+def final_model_folder(root: Path, run: RunId) -> Path:
+    """Returns the model's folder in a state directory, which may be reused for another run."""
+    return root / f"model-{run[:8]}"
 
 
 async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> dict[str, Any]:
@@ -30,8 +36,7 @@ async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> di
         DecentraError: The model cannot be written, for example because the disk is full or the user
             has modified a previously saved model. The peer's weights are kept in that case.
     """
-    # The name includes the run id, because the state directory may be reused for another run.
-    target = root / f"model-{invite.run_id[:8]}"
+    target = final_model_folder(root, invite.run_id)
     with locked_dir(root):
         try:
             summary = await export.pull(invite, target, local_folder=root)
