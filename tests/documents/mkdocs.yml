@@ -44,12 +44,12 @@ nav:
       - networks.md
       - unattended.md
       - simulating.md
-      - experts.md
       - model-tools.md
       - own-loops.md
       - coming-from-flower.md
   - Explanations:
       - how-it-works.md
+      - aggregation.md
       - privacy.md
       - threat-model.md
   - Reference:

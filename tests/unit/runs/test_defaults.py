@@ -96,7 +96,7 @@ def test_a_rate_that_was_chosen_for_another_codec_is_named(tmp_path: Path) -> No
 
 
 def test_the_guide_has_the_outer_rule_and_the_codecs_that_init_chooses() -> None:
-    guide = (REPOSITORY / "docs/simulating.md").read_text()
+    guide = (REPOSITORY / "docs/aggregation.md").read_text()
     for name, kind in KINDS_IN_GUIDE.items():
         settings = defaults_of(kind)
         deltas = settings.get("codec.name", "int2")  # see `Manifest.codec_name`
