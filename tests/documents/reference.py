@@ -2,6 +2,7 @@
 
 import inspect
 import json
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Literal, NamedTuple, get_args, get_origin
 
@@ -32,6 +33,9 @@ COMPUTED_KEYS = {
     "nonce",
 }
 
+# An option that is identical in this many commands is described only once.
+MIN_COMMON_USES = 4
+
 
 class Row(NamedTuple):
     """A table row that describes one argument, option or setting."""
@@ -55,11 +59,19 @@ def describe() -> dict[str, Any]:
         groups[title] = dict(_commands("decentra", root_command(), names))
     return {
         "groups": groups,
+        "common_options": _common_options(groups),
         "run_settings": list(_settings(Manifest, hidden=COMPUTED_KEYS)),
         "shared_sft_arguments": [f"`{name}`" for name in SHARED_SFT_ARGUMENTS],
         "peer_settings": list(_settings(PeerConfig, hidden={"role"})),
         "exit_codes": list(ExitCode),
     }
+
+
+def _common_options(groups: dict[str, dict[str, Command]]) -> list[Row]:
+    commands = [command for group in groups.values() for command in group.values()]
+    counts = Counter(row for command in commands for row in command.parameters)
+    common = [row for row, count in counts.items() if count >= MIN_COMMON_USES]
+    return sorted(row for row in common if row.name.startswith("--"))
 
 
 def _commands(prefix: str, group: Any, names: list[str]) -> Iterator[tuple[str, Command]]:
