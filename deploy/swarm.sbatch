@@ -25,6 +25,11 @@ state=${DECENTRA_STATE:-$HOME/decentra-state}
 export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
 
 # Task N takes invite N of the file, or its only invite. It passes that on in a private file.
+# Exit code 10 means that SIGTERM has stopped a peer before its work was done, and 130 that it did so
+# during the start. The task marks that in a file, because srun returns only the highest exit code.
+export PREEMPTED=$state/preempted-$SLURM_JOB_ID
+mkdir -p "$state"
+rm -f "$PREEMPTED"
 task='
 set -euo pipefail
 mapfile -t invites < <(grep -oE "decentra[0-9]+_[A-Za-z0-9_-]+" "$1")
@@ -32,18 +37,22 @@ folder=$2/peer-$SLURM_PROCID
 invite=$1
 if (( ${#invites[@]} > 1 )); then
     invite=$folder.invite
-    mkdir -p "$2"
     (umask 077; echo "${invites[SLURM_PROCID]:?the file has fewer invites than tasks}" > "$invite")
 fi
-exec decentra join "$invite" --dir "$folder" --log-json "${@:3}"
+trap "kill -TERM \$! || true" TERM
+decentra join "$invite" --dir "$folder" --log-json "${@:3}" &
+while kill -0 $! 2>/dev/null; do wait $! || true; done  # A signal interrupts the wait.
+status=0
+wait $! || status=$?
+[[ $status != 10 && $status != 130 ]] || touch "$PREEMPTED"
+exit "$status"
 '
 trap : TERM  # Wait for the tasks, which get the signal too.
 status=0
 srun --kill-on-bad-exit=0 bash -c "$task" task "$invite" "$state" --data "$text" "$@" || status=$?
 
-# 10 means that SIGTERM has stopped a peer before its work was done, and 130 that it did so during
-# the start. 'scancel' sends the same signal, but changes the job's state.
-if [[ $status == 10 || $status == 130 ]]; then
+# 'scancel' sends the same signal, but changes the job's state.
+if [[ -e $PREEMPTED || $status == 10 ]]; then
     job=$(scontrol show job "$SLURM_JOB_ID" || true)
     [[ $job =~ JobState=(CANCELLED|COMPLETING) ]] || scontrol requeue "$SLURM_JOB_ID"
 fi

@@ -30,6 +30,7 @@ lazy from decentra.monitoring.status import build_status
 lazy from decentra.monitoring.terminal import render_status
 lazy from decentra.monitoring.waiting import wait_for_end
 lazy from decentra.protocol.auth.invite import Invite
+lazy from decentra.runs.reading.reader import open_reader
 lazy from decentra.runs.reading.sources import HostOrPeers
 lazy from decentra.runs.run_dir import RunDir
 lazy from decentra.runtime.event_loop import StopRequest, run_main, run_once
@@ -66,6 +67,9 @@ def status(
         bool,
         typer.Option("--details", help="also list each part of the model and its trainers"),
     ] = False,
+    through_host: Annotated[
+        bool, typer.Option("--through-host", hidden=True, help="never ask the peers")
+    ] = False,
     as_json: JsonOpt = False,
 ) -> None:
     """Show a run's loss, its peers, and what it is waiting for."""
@@ -80,7 +84,7 @@ def status(
     if watch and not as_json:
         run_main(lambda stop: _watch(invite, run_dir, stop, interval_s, with_modules=details))
         return
-    snapshot = run_once(lambda: _fetch_snapshot(invite, run_dir))
+    snapshot = run_once(lambda: _fetch_snapshot(invite, run_dir, through_host=through_host))
     if as_json:
         print_json(snapshot)
     else:
@@ -118,9 +122,9 @@ def _parse_source(text: str) -> Invite | RunDir:
     return parse_invite_argument(text)
 
 
-async def _fetch_snapshot(invite: Invite, run_dir: Path | None) -> RunReport:
+async def _fetch_snapshot(invite: Invite, run_dir: Path | None, *, through_host: bool) -> RunReport:
     try:
-        async with HostOrPeers(invite) as source:
+        async with (open_reader if through_host else HostOrPeers)(invite) as source:
             return build_status(await source.live_status(), run_dir=run_dir)
     except Unreachable as error:
         if run_dir is None:

@@ -4,7 +4,7 @@
 
 A pure function selects the device, precision, quantization, micro-batch size and parallelism
 strategy (`devices/plan.py`), from hardware information that only `runtime/devices.py` reads. After
-an out-of-memory error, the trainer restarts with the next smaller configuration
+an out-of-memory error or another `PlanFailed`, the trainer restarts with another configuration
 (`cli/joining/trainer_process.py`).
 
 With several devices, `join` starts one rank per device (`cli/joining/launcher.py`), and the

@@ -14,6 +14,7 @@ from typing import Any
 
 from decentra.config import Manifest, PeerConfig
 from decentra.config.resolve import resolve
+from decentra.config.sft import ROW_ARGUMENTS
 from decentra.data.report import RowReport
 from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.errors import ConfigError, Unreachable
@@ -110,7 +111,14 @@ def compare_alone(invite: Invite, manifest: Manifest, peer: PeerConfig, root: Pa
         train_from(alone, start, peer)
 
     if peer.test_data:
-        results = compare([shared, alone], peer.test_data, columns=peer.columns, bits=peer.bits)
+        arguments = {key: value for key, value in sft.items() if key in ROW_ARGUMENTS}
+        results = compare(
+            [shared, alone],
+            peer.test_data,
+            columns=peer.columns,
+            arguments=arguments,
+            bits=peer.bits,
+        )
         pooled = Comparison.concatenate(list(results.values()))
         scores, num_rows = list(pooled.scores), pooled.num_rows
     else:

@@ -10,14 +10,16 @@ The recipe's step runs inside the loop of transformers' `Trainer`, which `train/
 subclasses. One step does the following, in this order:
 
 - Batch: The rows of the peer's position are collated into micro-batches, and their labels are
-  counted on the CPU (`get_train_dataloader`, `get_batch_samples`).
+  counted on the CPU (`get_train_dataloader`, `get_batch_samples`). A CPU trains rows of very
+  different lengths in separate passes (`train/micro_batches.py`).
 - Replay: In some fine-tuning steps, the gradient of a sample from the initial model is added
   (`train/replay.py`).
 - Forward, for each micro-batch: Each block gathers its trained experts in the compute dtype, and
   runs as one compiled graph. A mask that only marks right padding is dropped (`training_step`,
   `models/compiled_blocks.py`, `models/moe/layers.py`).
-- Loss: Fine-tuning uses TRL's chunked loss. Pretraining compiles the head with the cross entropy,
-  and adds the routers' losses (`compute_loss`, `models/head_loss.py`, `models/scratch.py`).
+- Loss: Fine-tuning uses TRL's loss, and without Triton scores the labels itself
+  (`models/label_scores.py`). Pretraining compiles the head with the cross entropy, and adds the
+  routers' losses (`compute_loss`, `models/head_loss.py`, `models/scratch.py`).
 - Backward: The loss is weighted by the micro-batch's labels. Only the peer's own experts get
   gradients, and each expert's tokens are counted on the device (`models/moe/grouped.py`).
 - Optimizer: The `Trainer` clips the gradients and steps the inner optimizer
@@ -33,9 +35,8 @@ custom operators (`models/moe/custom_ops.py`), which hide the trained experts, t
 and the choice of kernel. All sizes are dynamic, except that a micro-batch of one row has its own
 graph. A function that cannot be compiled runs uncompiled (`models/compiler.py`).
 
-In pretraining, the CPU waits for the device at the start of each micro-batch, where it copies the
-inputs and transformers checks the positions. Without a grouped kernel, it also waits once per layer
-for the experts' row counts.
+In pretraining, the CPU does not wait for the device within a step, except to check the loss scale
+in fp16, or if `models/moe/grouping_tuner.py` has found that the grouping `Loop` is fastest.
 """
 
 from decentra.train.rows.preparation import PreparedRows

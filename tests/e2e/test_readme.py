@@ -23,6 +23,7 @@ INVITE_FILE = "INVITE"
 TUTORIALS = ("fine-tune", "pretrain", "own-loop")
 TRAINING_S = 600.0
 
+
 def commands_in(page: str) -> list[list[str]]:
     """Returns the words of each command in a page's blocks of bash."""
     blocks = re.findall(r"```bash\n(.*?)```", (REPOSITORY / page).read_text(), re.DOTALL)
@@ -31,11 +32,13 @@ def commands_in(page: str) -> list[list[str]]:
     assert {command[0] for command in commands} <= {"decentra", "python"}
     return commands
 
+
 def write_files_of(page: str) -> None:
     """Saves the blocks of Python that begin with the name of a file."""
     text = (REPOSITORY / page).read_text()
     for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL):
         Path(name).write_text(code)
+
 
 def start(cluster: LocalCluster, program: str, args: list[str]) -> Command:
     """Starts a command in a terminal of its own."""
@@ -44,6 +47,7 @@ def start(cluster: LocalCluster, program: str, args: list[str]) -> Command:
         return cluster.script(Path(args[0]).absolute(), name, *args[1:]).start()
     return cluster.command(name, *args).start()
 
+
 def start_host(cluster: LocalCluster, args: list[str]) -> Command:
     """Starts the host, and saves its first invite as a friend would."""
     host = start(cluster, "decentra", args)
@@ -51,16 +55,19 @@ def start_host(cluster: LocalCluster, args: list[str]) -> Command:
     Path(INVITE_FILE).write_text(f"{invite.group()}\n")
     return host
 
+
 def wait_for_joining(cluster: LocalCluster, peers: list[Command]) -> None:
     def have_all_joined() -> bool:
         return all("takes part in the run" in peer.err for peer in peers)
 
     cluster.wait_for("the peers to join", have_all_joined, TRAINING_S)
 
+
 def wait_for_training(cluster: LocalCluster, peers: list[Command]) -> None:
     wait_for_joining(cluster, peers)
     for peer in peers:
         peer.wait_for_success(TRAINING_S)
+
 
 def follow(cluster: LocalCluster, page: str) -> None:
     """Runs a page's commands. Like a reader, it lets the peers finish before it pulls."""
@@ -85,6 +92,7 @@ def follow(cluster: LocalCluster, page: str) -> None:
             assert result.code == 0, f"decentra {shlex.join(args)}: {result.err}"
     host.interrupt()
 
+
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
     """Works in a folder with the files that the documents name."""
@@ -100,15 +108,18 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCl
         yield cluster
         cluster.assert_nothing_left()
 
+
 def has_learnt(folder: str) -> bool:
     model = peft.AutoPeftModelForCausalLM.from_pretrained(folder)
     return any(value.any() for name, value in model.named_parameters() if "lora_B" in name)
+
 
 @pytest.mark.timeout(400)
 def test_the_commands_of_the_readme_work(cluster: LocalCluster) -> None:
     follow(cluster, "README.md")
     assert has_learnt("tuned-model")
     assert any("tutor: has its state directory in" in command.err for command in cluster.commands)
+
 
 @pytest.mark.trial
 @pytest.mark.timeout(1200)
@@ -126,6 +137,7 @@ def test_the_commands_of_the_tutorials_and_guides_work(cluster: LocalCluster) ->
     accuracies = re.findall(r"(\d+)% of (?:serif|sans)", printed)
     assert min(map(int, accuracies)) >= 85
 
+
 @pytest.mark.trial
 def test_the_commands_that_simulate_a_run_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -138,6 +150,7 @@ def test_the_commands_that_simulate_a_run_work(
         result = decentra(*args)
         assert result.code == 0, result.err
     assert "pooled" in result.out
+
 
 @pytest.mark.trial
 @pytest.mark.timeout(600)

@@ -62,3 +62,8 @@ def test_each_task_gets_its_own_named_invite(tmp_path: Path) -> None:
     submit("swarm.sbatch", tmp_path, "0")
     assert (tmp_path / "used-invite").read_text().strip() == INVITES[1]
     assert (tmp_path / "decentra-state/peer-1.invite").stat().st_mode & 0o077 == 0
+
+
+def test_a_killed_task_does_not_keep_the_others_from_returning(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setitem(STAND_INS, "srun", f"({STAND_INS['srun']}); exit 137")
+    assert submit("swarm.sbatch", tmp_path, "10") == (137, True)

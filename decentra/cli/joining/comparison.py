@@ -21,7 +21,12 @@ from decentra.cli.joining.launcher import (
     restart_with_fallback,
 )
 from decentra.cli.joining.peer_process import PeerOptions
-from decentra.cli.joining.trainer_process import check_options, current_options, save_model
+from decentra.cli.joining.trainer_process import (
+    check_options,
+    check_test_data,
+    current_options,
+    save_model,
+)
 from decentra.cli.output import print_json
 from decentra.data.files import check_locations
 from decentra.errors import ConfigError, DecentraError, OutOfMemory
@@ -61,7 +66,7 @@ def find_ended_round(invite: Invite, config: PeerConfig) -> int | None:
     root = state_dir(invite.run_id, config)
     with suppress(OSError):
         if (root / RUN_FILE).read_text() == invite.run_id and (root / LAYOUT_FILE).exists():
-            status = _ask_for_status(invite)
+            status = _ask_for_status(invite, config)
             if status.get("is_over"):
                 return int(status["result"]["round"]) if status["result"] else 0
             if not status.get("ok") or status["is_host_away"]:
@@ -69,9 +74,11 @@ def find_ended_round(invite: Invite, config: PeerConfig) -> int | None:
     return None
 
 
-def _ask_for_status(invite: Invite) -> dict[str, Any]:
+def _ask_for_status(invite: Invite, config: PeerConfig) -> dict[str, Any]:
     """Runs `decentra status`, because gRPC must not be loaded before the sidecar is forked."""
     command = [sys.executable, "-P", "-m", "decentra.cli.main", "status", "/dev/stdin", "--json"]
+    if config.through_host:
+        command.append("--through-host")
     output = subprocess.run(command, input=invite.encode(), text=True, capture_output=True).stdout
     with suppress(ValueError):
         return dict(json.loads(output.strip().rpartition("\n")[2]))
@@ -128,6 +135,7 @@ def compare_with_alone(source: str, invite: Invite, config: PeerConfig, *, as_js
         )
     check_options(manifest, config)
     check_locations(config.locations)
+    check_test_data(config)
     arguments = ["join", INVITE_PLACEHOLDER, *current_options(source, config)]
     with loading_libraries():
         restart_on_one_device(config.device, arguments, invite.encode())

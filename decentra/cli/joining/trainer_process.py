@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -58,6 +58,8 @@ lazy from decentra.train.runner import run_recipe
 
 if TYPE_CHECKING:
     from decentra.train.runner import TrainingOutcome
+
+MAX_TEST_OVERLAP = 0.01  # Separate datasets may have a few short rows in common by chance.
 
 
 @dataclass(frozen=True)
@@ -125,7 +127,7 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
             assert manifest is not None
             check_options(manifest, config)
             check_earlier_rows(manifest, model_folder(parsed_invite.run_id), config)
-            _check_test_data(config)
+            check_test_data(config)
         config = confirm_dataset(manifest, config, fetched.plans)
         words = current_options(invite, config)
         if not job.is_rank():
@@ -209,13 +211,32 @@ def check_options(manifest: Manifest, config: PeerConfig) -> None:
         raise ConfigError("this run trains on its peers' own data: pass yours with --data")
 
 
-def _check_test_data(config: PeerConfig) -> None:
-    """Reads the test data, so that a problem with it does not show only after the run."""
-    if config.test_data:
-        check_is_one_split(config.test_data)
-        report = RowReport()
-        if not sum(1 for _ in read_rows(config.test_data, report, config.columns)):
-            raise DataError(f"--test-data has no usable rows; {report}")
+def check_test_data(config: PeerConfig) -> None:
+    """Reads the test data, so that a problem with it does not show only after the run.
+
+    Raises:
+        DataError: It has no usable rows, or more than a few of them are training data.
+    """
+    if not config.test_data:
+        return
+    check_is_one_split(config.test_data)
+    report = RowReport()
+    test_rows = set(_hash_usable_rows(config.test_data, report, config))
+    if not test_rows:
+        raise DataError(f"--test-data has no usable rows; {report}")
+    shared_rows = test_rows.intersection(_hash_usable_rows(config.data, RowReport(), config))
+    if len(shared_rows) > MAX_TEST_OVERLAP * len(test_rows):
+        raise DataError(
+            f"{len(shared_rows)} of the {len(test_rows)} rows of --test-data are also in --data, "
+            "so the comparison would measure memorisation. Keep them in only one of the two"
+        )
+
+
+def _hash_usable_rows(
+    locations: Sequence[str], report: RowReport, config: PeerConfig
+) -> Iterator[int]:
+    rows = read_rows(locations, report, config.columns)
+    return (hash(repr(row.values)) for row in rows if row.values)
 
 
 def current_options(invite: str, config: PeerConfig) -> list[str]:
