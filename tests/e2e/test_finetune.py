@@ -89,7 +89,7 @@ def test_two_peers_teach_one_model_their_chats(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(200)
 @pytest.mark.filterwarnings("ignore:'pin_memory' argument is set")
-def test_a_peer_has_exactly_the_losses_of_trl_until_its_first_round(tmp_path: Path) -> None:
+def test_a_peer_has_the_losses_of_trl_until_its_first_round(tmp_path: Path) -> None:
     rows = [chat(f"{number} and {number}?", str(2 * number)) for number in range(12)]
     data = write_jsonl(tmp_path / "chats.jsonl", rows)
     settings = {
@@ -112,7 +112,8 @@ def test_a_peer_has_exactly_the_losses_of_trl_until_its_first_round(tmp_path: Pa
     stream = shuffled_rows(prepared.add_column("number", range(len(rows))), seed=7, first_row=0)
     ordered = [rows[row["number"]] for row in islice(stream, len(rows))]
     expected_losses = losses_of_trl_alone(tmp_path / BASE_FOLDER, ordered, settings)
-    assert result["losses"] == expected_losses
+    # Without Triton, the peer sums the same terms in another order.
+    assert result["losses"] == pytest.approx(expected_losses, rel=1e-5)
     assert len(set(expected_losses)) == 5
 
 
