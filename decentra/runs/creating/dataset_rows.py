@@ -31,6 +31,8 @@ def read_held_out_file(dataset: DatasetSpec) -> bytes:
     Raises:
         DataError: If the rows cannot be downloaded, or no sampled row is usable for training.
     """
+    if not dataset.held_out_rows:
+        return encode_held_out([])
     with _open(dataset) as reader:
         rows = reader.read_all(dataset.held_out_rows)
         if not _has_usable(rows):
