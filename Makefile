@@ -12,7 +12,7 @@ LOCK := deploy/requirements.lock
 # The package accepts newer releases. These verbs install the locked one, unless TORCH is set.
 TORCH ?= $(shell grep -s '^torch==' $(LOCK))
 
-.PHONY: help demo test test-gpu trials check docs report wheel proto lock
+.PHONY: help demo quick test test-gpu trials check docs report wheel proto lock
 
 help: ## list the verbs
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  %-10s%s\n", $$1, $$2}' Makefile
@@ -20,6 +20,9 @@ help: ## list the verbs
 
 demo: .venv/.run ## run a host and four peers on this machine
 	$(BIN)/decentra demo $(ARGS)
+
+quick: .venv/.dev ## run most unit tests, in about two minutes
+	$(PYTEST) $(PARALLEL) tests/unit --ignore tests/unit/train --ignore tests/unit/models $(ARGS)
 
 test: .venv/.dev ## run unit tests, simulations and real swarms on loopback
 	$(PYTEST) $(PARALLEL) $(ARGS)

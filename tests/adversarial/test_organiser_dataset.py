@@ -182,6 +182,7 @@ def test_a_small_file_that_decodes_to_gigabytes_ends_only_the_worker(server: Fil
         reader.read(range(10))
 
 
+@pytest.mark.slow
 def test_a_row_that_grows_in_python_ends_the_worker_early(server: FileServer) -> None:
     """The table is small. Its row becomes 2 GB in one call of pyarrow, which holds the GIL."""
     texts = pyarrow.DictionaryArray.from_arrays([0] * 2000, ["x" * 1_000_000])

@@ -119,7 +119,7 @@ def test_peers_end_the_stream_of_a_revoked_observer_and_refuse_new_ones(tmp_path
             observer, network = await host.admit_with_node(invite, tmp_path / "eve", Role.OBSERVER)
             credentials = observer.client.credentials
             exchange = Exchange(network, lambda: credentials, lambda _: peer.hello.addresses)
-            weights = GetBlob(peer.manifest.initial_checkpoint[DENSE], DENSE)
+            weights = GetBlob(peer.view.state.rules.weights.initial[DENSE], DENSE)
 
             async def download() -> bytes:
                 downloader = Downloader(exchange.request)

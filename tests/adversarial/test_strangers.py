@@ -11,7 +11,11 @@ from urllib.parse import urlsplit
 import grpc
 import psutil
 import pytest
-from hivemind.dht.routing import DHTID  # after decentra.gossip, which imports hivemind quickly
+
+import decentra.gossip  # noqa: F401  # hivemind can only be imported through it
+
+# isort: split
+from hivemind.dht.routing import DHTID
 from hivemind.p2p import PeerID
 from hivemind.proto import dht_pb2
 from hivemind.utils.multiaddr import Multiaddr

@@ -115,6 +115,7 @@ def has_learnt(folder: str) -> bool:
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.slow
 def test_the_commands_of_the_readme_work(cluster: LocalCluster) -> None:
     follow(cluster, "README.md")
     assert has_learnt("tuned-model")

@@ -40,6 +40,7 @@ def tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         write_table(name)
 
 
+@pytest.mark.slow
 def test_a_second_call_trains_only_what_is_new(tmp_path: Path) -> None:
     decentra("init", "run", "--model", pretrained(tmp_path / "base"), *SHORT)
     command = ("simulate", "run", "--data", "anna.csv", "--data", "ben.csv", *COLUMNS)

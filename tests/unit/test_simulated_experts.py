@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 
+import pytest
 import torch
 
 from decentra.config.resolve import resolve
@@ -95,6 +96,7 @@ def test_a_peer_computes_with_rounded_copies_of_the_experts_of_others() -> None:
                 assert torch.equal(projections[slot.name.removesuffix(".weight")].read(), expected)
 
 
+@pytest.mark.slow
 def test_a_slow_peer_sends_less_often_and_in_the_last_round() -> None:
     run = small_run(experts_per_peer=4, num_rounds=8)
     sent_in_rounds = []

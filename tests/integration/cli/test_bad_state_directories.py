@@ -78,6 +78,7 @@ def test_a_peer_recovers_from_a_damaged_file(
     assert all(result.json["weights"].values())
 
 
+@pytest.mark.slow
 def test_a_damaged_identity_is_never_replaced(
     hosted: HostedRun, used_state_dir: Path, tmp_path: Path
 ) -> None:

@@ -96,6 +96,7 @@ def without_peer_id(multiaddress: str) -> str:
     return multiaddress.split("/p2p/")[0]
 
 
+@pytest.mark.slow
 def test_a_run_is_healthy_and_then_unreachable_when_its_host_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

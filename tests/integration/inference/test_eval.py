@@ -83,6 +83,7 @@ def figures_of(model: Any) -> dict[str, float]:
     }
 
 
+@pytest.mark.slow
 def test_the_figures_are_those_of_plain_peft() -> None:
     result = decentra("eval", "tuned", *TABLE, "--json").json
     model = transformers.AutoModelForCausalLM.from_pretrained("base")
@@ -245,6 +246,7 @@ def test_each_answer_of_a_chat_is_matched_and_generated(tmp_path: Path) -> None:
     assert [example["question"] for example in result["examples"]] == [FACTS[1][0], "Who rows?"]
 
 
+@pytest.mark.slow
 def test_plain_text_has_the_default_windows_of_training(tmp_path: Path) -> None:
     data = write_jsonl(tmp_path / "text.jsonl", [{"text": "The bees swarmed. " * 150}])
     command = ("eval", "tuned", "--data", data, "--no-base", "--json")

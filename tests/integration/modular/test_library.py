@@ -66,6 +66,7 @@ def library(inputs: Path) -> Path:
     return inputs / "all"
 
 
+@pytest.mark.slow
 def test_questions_go_to_their_owners_and_others_to_the_base_model(library: Path) -> None:
     router = Router(library)
     for owner, question in QUESTIONS.items():

@@ -50,6 +50,7 @@ def run_printed(command: str) -> None:
     run_command(*arguments)
 
 
+@pytest.mark.slow
 def test_a_merge_is_repeated_without_one_of_its_parents() -> None:
     run_command("model", "merge", "it's all", *map(trained_by, ["anna", "ben", "carl"]))
     shutil.rmtree("anna")

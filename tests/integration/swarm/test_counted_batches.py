@@ -215,6 +215,7 @@ PLANS = st.builds(
 @given(PLANS)
 @example(CountingPlan("epochs from 0", num_batches=5, batches_per_step=2, crash_step=7))
 @example(CountingPlan("epochs from 0", num_batches=5, batches_per_step=2, miscount=-3))
+@pytest.mark.slow
 def test_each_batch_counts_once_or_a_message_names_it(plan: CountingPlan) -> None:
     played = play(plan)
 

@@ -100,7 +100,12 @@ def test_a_long_help_has_all_options_and_the_usual_ones_first(name: str, first: 
     text = decentra(name, "--help").out
     assert f"Common options:\n  {first} " in text
     listed = re.findall(r"^  (?:-\w, )?(--[\w-]+)", text, re.MULTILINE)
-    expected = {"--help", *options_of(COMMANDS[name])} - {"--attach", "--for-recipe", "-v"}
+    expected = {"--help", *options_of(COMMANDS[name])} - {
+        "--after-run",
+        "--attach",
+        "--for-recipe",
+        "-v",
+    }
     assert sorted(listed) == sorted(expected)
 
 
