@@ -162,6 +162,12 @@ def _to_device(numbers: tuple[int, ...], device: torch.device) -> Tensor:
     return torch.tensor(numbers, device=device)
 
 
+@lru_cache(maxsize=4)
+def _multiples(count: int, step: int, device: torch.device) -> Tensor:
+    """Returns 0, step, 2 * step and so on. Cached, because all layers of a pass need the same."""
+    return torch.arange(0, count * step, step, device=device)
+
+
 def count_rows(expert_S: Tensor, num_experts: int) -> Tensor:
     """Returns the number of rows per expert. `bincount` would synchronise with the device."""
     numbers = torch.arange(num_experts + 1, device=expert_S.device, dtype=expert_S.dtype)
@@ -303,8 +309,8 @@ class Tiles(Grouping):
         size, device = self._tile_size, self.expert_S.device
         padding_E = self.counts_E.neg() % size
         ends_E, padding_ends_E = torch.stack([self.counts_E + padding_E, padding_E]).cumsum(dim=1)
-        starts_G = torch.arange(0, size * len(empty.expert_G), size, device=device)
-        rows_S = torch.arange(len(self.expert_S), device=device)
+        starts_G = _multiples(len(empty.expert_G), size, device)
+        rows_S = _multiples(len(self.expert_S), 1, device)
         return empty._replace(
             padded_row_S=rows_S + (padding_ends_E - padding_E)[self.expert_S],
             # Unused tiles are assigned to the last expert.
