@@ -6,24 +6,25 @@ quantized or sparse, which saves memory when many deltas are aggregated.
 Shapes: N elements per fragment, n elements per segment, K sparse values, T tensors.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from itertools import accumulate
+from operator import itemgetter
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, from_numpy
 
 from decentra.deltas.compression.codec.block import QuantizedValues
-from decentra.deltas.compression.codec.topk import SparseValues
-from decentra.deltas.fragments.vectors import PIECE_ELEMENTS, Ints
+from decentra.deltas.compression.codec.sparse import SparseValues
+from decentra.deltas.fragments.vectors import Doubles, Floats
 
 # A contiguous range of values: its start index and its fp32 or quantized values, [n].
 Segment = tuple[int, Tensor | QuantizedValues]
 
-
-def no_sparse_values() -> SparseValues:
-    """Returns an empty `SparseValues`, for packets that have only dense sections."""
-    return SparseValues(np.empty(0, np.int64), np.empty(0, np.float32))
+# Sparse values are scattered into tiles of this size, which stay in the CPU cache meanwhile.
+TILE_ELEMENTS = 1 << 19
 
 
 @dataclass(frozen=True, eq=False)
@@ -33,14 +34,15 @@ class DecodedPacket:
     Attributes:
         num_elements: The number of elements N in the fragment.
         codec: The name of the packet's codec.
-        segments: The non-overlapping ranges of values that were decoded by dense codecs.
-        sparse: The values that were decoded by a sparse codec. They lie outside the segments.
+        segments: The ascending, non-overlapping ranges of values that dense codecs decoded.
+        sparse: The values that were decoded by a sparse codec, if any. They lie outside the
+            segments.
     """
 
     num_elements: int
     codec: str = "fp32"
     segments: tuple[Segment, ...] = ()
-    sparse: SparseValues = field(default_factory=no_sparse_values)
+    sparse: SparseValues | None = None
 
     def dense(self) -> Tensor:
         """Returns all values as a dense fp32 [N] tensor, which may share memory with this object.
@@ -49,106 +51,118 @@ class DecodedPacket:
         machine.
         """
         is_covered = sum(values.numel() for _, values in self.segments) == self.num_elements
-        if is_covered and len(self.segments) == 1:
+        if is_covered and len(self.segments) == 1 and self.codec == "fp32":
             _, only_values = self.segments[0]
             if isinstance(only_values, Tensor):
                 return only_values
 
-        allocate = torch.empty if is_covered else torch.zeros
-        dense_N = allocate(self.num_elements, dtype=torch.float32)
+        dense_N = torch.empty(self.num_elements, dtype=torch.float32)
+        array_N = dense_N.numpy()
+        for start in range(0, 0 if is_covered else self.num_elements, TILE_ELEMENTS):
+            end = min(start + TILE_ELEMENTS, self.num_elements)
+            array_N[start:end] = 0
+            if self.sparse is not None:
+                self.sparse.write_to(dense_N, start, end)
         for start, values in self.segments:
-            out_n = dense_N[start : start + values.numel()]
+            out_n = array_N[start : start + values.numel()]
             if isinstance(values, QuantizedValues):
                 values.write_to(out_n)
             else:
-                out_n.copy_(values)
-        dense_N.numpy()[self.sparse.positions_K] = self.sparse.values_K
+                out_n[:] = values.numpy()
         return dense_N
 
     def max_abs(self) -> float:
         """Returns an upper bound on the absolute values."""
-        largest = float(np.abs(self.sparse.values_K).max(initial=0.0))
+        largest = 0.0 if self.sparse is None else self.sparse.max_abs()
         for _, values in self.segments:
             if not values.numel():
                 continue
             if isinstance(values, QuantizedValues):
                 largest = max(largest, values.max_abs())
             else:
-                largest = max(largest, float(values.abs().max()))
+                values_n = values.numpy()
+                largest = max(largest, float(values_n.max()), -float(values_n.min()))
         return largest
 
     def norms(self, sizes: Sequence[int]) -> Tensor:
         """Returns the L2 norms of consecutive tensors with these sizes, float64 [T]."""
-        edges = np.cumsum([0, *sizes])
-        positions_K, values_K = self.sparse
-        squares_T = _sums_of_squares(torch.from_numpy(values_K), positions_K.searchsorted(edges))
-        for start, values_n in self._dense_pieces():
-            squares_T += _sums_of_squares(values_n, (edges - start).clip(0, len(values_n)))
-        return squares_T.sqrt()
+        edges = list(accumulate(sizes, initial=0))
+        squares_T = self._dense_products(None, edges)
+        if self.sparse is not None:
+            squares_T += self.sparse.sums_of_squares(edges)
+        return from_numpy(np.sqrt(squares_T))
 
     def dot(self, other_N: Tensor) -> float:
         """Returns the inner product with `other_N`, fp32 [N]."""
-        positions_K, values_K = map(torch.from_numpy, self.sparse)
-        product = float(values_K @ other_N.index_select(0, positions_K))
-        for start, values_n in self._dense_pieces():
-            product += float(values_n @ other_N[start : start + len(values_n)])
-        return product
+        return float(self.inner_products(other_N, (0, self.num_elements))[0])
 
-    def add_to(self, total_N: Tensor, weight: float) -> None:
-        """Adds `weight` times the values to `total_N`, fp32 [N].
+    def inner_products(self, other_N: Tensor, edges: Sequence[int]) -> Doubles:
+        """Returns the inner product with `other_N` in each interval between `edges`, [T]."""
+        products_T = self._dense_products(other_N.numpy(), edges)
+        if self.sparse is not None:
+            products_T += self.sparse.inner_products(other_N, edges)
+        return products_T
+
+    def add_to(
+        self, total_N: Tensor, weight: float, start: int = 0, end: int | None = None
+    ) -> None:
+        """Adds `weight` times the values to `total_N`, fp32 [N], or to `total_N[start:end]` only.
 
         Rounding may differ between machines, so use `dense` to update the global model.
         """
-        for start, values in self.segments:
-            total_n = total_N[start : start + values.numel()]
-            if isinstance(values, QuantizedValues):
-                values.add_to(total_n, weight)
-            else:
-                total_n.add_(values, alpha=weight)
-        positions_K, values_K = self.sparse
-        if len(positions_K):
-            total_N.numpy()[positions_K] += values_K * np.float32(weight)
+        end = self.num_elements if end is None else end
+        array_N = total_N.numpy()
+        for first, values_n in self._dense_pieces(start, end):
+            total_n = array_N[first : first + len(values_n)]
+            from_numpy(total_n).add_(from_numpy(values_n), alpha=weight)
+        if self.sparse is not None:
+            self.sparse.add_to(total_N, weight, start, end)
 
     def split(self, spans: Sequence[tuple[int, int]]) -> list[DecodedPacket]:
-        """Returns one packet per (start, length) span, with indices relative to the span start."""
-        positions_K, values_K = self.sparse
-        parts = []
-        for start, length in spans:
-            first, end = positions_K.searchsorted((start, start + length))
-            sparse = SparseValues(positions_K[first:end] - start, values_K[first:end])
-            parts.append(
-                DecodedPacket(length, self.codec, self._slice_segments(start, length), sparse)
-            )
-        return parts
+        """Returns a view of each (start, length) span, with indices relative to the span start."""
+        return [self._narrow(start, length) for start, length in spans]
 
-    def _dense_pieces(self) -> Iterator[tuple[int, Tensor]]:
-        """Yields the dense segments as (start, fp32 [n] values), dequantizing in chunks."""
-        for start, values in self.segments:
-            if isinstance(values, Tensor):
-                yield start, values
-                continue
-            for first in range(0, values.numel(), PIECE_ELEMENTS):
-                length = min(PIECE_ELEMENTS, values.numel() - first)
-                piece_n = torch.empty(length, dtype=torch.float32)
-                values.narrow(0, first, length).write_to(piece_n)
-                yield start + first, piece_n
+    def _narrow(self, start: int, length: int) -> DecodedPacket:
+        if (start, length) == (0, self.num_elements):
+            return self
+        segments = tuple(
+            (first - start, values.narrow(0, offset, count))
+            for first, values, offset, count in self._overlaps(start, start + length)
+        )
+        sparse = None if self.sparse is None else self.sparse.narrow(start, length)
+        return DecodedPacket(length, self.codec, segments, sparse)
 
-    def _slice_segments(self, start: int, length: int) -> tuple[Segment, ...]:
-        """Returns views of the segments within a span."""
-        segments = []
-        for segment_start, values in self.segments:
-            overlap_start = max(segment_start, start)
-            overlap_end = min(segment_start + values.numel(), start + length)
-            if overlap_start < overlap_end:
-                view = values.narrow(0, overlap_start - segment_start, overlap_end - overlap_start)
-                segments.append((overlap_start - start, view))
-        return tuple(segments)
+    def _dense_products(self, other_N: Floats | None, edges: Sequence[int]) -> Doubles:
+        """Returns the segments' inner products with `other_N`, or else with themselves, [T]."""
+        products = [0.0] * (len(edges) - 1)
+        for first, values_n in self._dense_pieces(edges[0], edges[-1]):
+            other_n = values_n if other_N is None else other_N[first : first + len(values_n)]
+            low = 0
+            while low < len(values_n):
+                index = bisect_right(edges, first + low)
+                high = edges[index] - first
+                products[index - 1] += float(np.vdot(values_n[low:high], other_n[low:high]))
+                low = high
+        return np.array(products)
 
+    def _dense_pieces(self, start: int, end: int) -> Iterator[tuple[int, Floats]]:
+        """Yields the dense values in a range as (start, values), each valid until the next."""
+        for first, values, offset, count in self._overlaps(start, end):
+            if isinstance(values, QuantizedValues):
+                for piece_start, piece_n in values.narrow(0, offset, count).pieces():
+                    yield first + piece_start, piece_n
+            else:
+                yield first, values.numpy()[offset : offset + count]
 
-def _sums_of_squares(values_n: Tensor, edges: Ints) -> Tensor:
-    """Returns the sum of squares in each of the T intervals defined by `edges`, float64 [T]."""
-    sums_T = np.zeros(len(edges) - 1)
-    for index in np.flatnonzero(np.diff(edges)):
-        span_values = values_n[edges[index] : edges[index + 1]]
-        sums_T[index] = float(span_values @ span_values)
-    return torch.from_numpy(sums_T)
+    def _overlaps(
+        self, start: int, end: int
+    ) -> Iterator[tuple[int, Tensor | QuantizedValues, int, int]]:
+        """Yields each overlap with a segment: its start, the segment, its offset and its length."""
+        first_index = max(0, bisect_right(self.segments, start, key=itemgetter(0)) - 1)
+        for segment_start, values in self.segments[first_index:]:
+            if segment_start >= end:
+                break
+            first = max(segment_start, start)
+            count = min(segment_start + values.numel(), end) - first
+            if count > 0:
+                yield first, values, first - segment_start, count

@@ -22,15 +22,16 @@ Shapes: N elements per fragment.
 
 import struct
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
+from operator import itemgetter
 
 from torch import Tensor
 
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS, Codec, codec_by_code
 from decentra.deltas.compression.codec.block import QuantizedValues
 from decentra.deltas.compression.codec.nonzero import NonzeroBlocks
-from decentra.deltas.compression.codec.topk import SparseValues
-from decentra.deltas.compression.decoded import DecodedPacket, Segment, no_sparse_values
+from decentra.deltas.compression.codec.sparse import SparseValues
+from decentra.deltas.compression.decoded import DecodedPacket, Segment
 from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import Fragment, Slot
 from decentra.deltas.fragments.vectors import (
@@ -47,6 +48,10 @@ from decentra.ids import BUFFER_MODULES, Buffer
 # Smaller matrices are cheap to encode densely. LoRA matrices usually exceed this threshold.
 MIN_SPARSE_ELEMENTS = 1024
 
+# Up to this size, a fragment or a section is dequantized at once. That takes little memory, and
+# saves the overhead of doing so for each tensor in each later pass.
+_MAX_EAGER_ELEMENTS = 1 << 16
+
 _MAGIC = b"DCPK"
 _VERSION = 7
 _HEADER = struct.Struct("<4sHH8sQQ")
@@ -59,7 +64,7 @@ class _Section:
     codec: Codec
     spans: Spans
 
-    @property
+    @cached_property
     def max_bytes(self) -> int:
         return self.codec.max_size(self.spans)
 
@@ -76,17 +81,19 @@ def encode_packet(fragment: Fragment, values_N: Tensor, codec_name: str) -> byte
         TrainingError: If any value is infinite or NaN.
     """
     assert_fits(values_N, fragment)
-    if not is_finite(values_N):
+    try:
+        bodies = [
+            section.codec.encode(values_N, section.spans) if section.spans else b""
+            for section in _sections(fragment, codec_name)
+        ]
+    except FloatingPointError:
         name = next(
             slot.name for slot, values in slot_views(values_N, fragment) if not is_finite(values)
         )
         raise TrainingError(
             f"training diverged (non-finite weights in {name}, fragment {fragment.id}); "
             "try a lower learning rate"
-        )
-    bodies = []
-    for section in _sections(fragment, codec_name):
-        bodies.append(section.codec.encode(values_N, section.spans) if section.spans else b"")
+        ) from None
     lengths = [len(body) for body in bodies]
     code = CODECS[codec_name].code
     header = _HEADER.pack(_MAGIC, _VERSION, code, fingerprint(fragment), *lengths)
@@ -150,7 +157,7 @@ def _is_small(slot: Slot, codec_name: str) -> bool:
 def _decode(packet: memoryview, fragment: Fragment) -> DecodedPacket:
     codec_name, lengths = _parse_header(packet, fragment)
     segments: list[Segment] = []
-    sparse = no_sparse_values()
+    sparse = None
     offset = _HEADER.size
     for section, length in zip(_sections(fragment, codec_name), lengths, strict=True):
         _check_length(section, length, fragment)
@@ -162,7 +169,11 @@ def _decode(packet: memoryview, fragment: Fragment) -> DecodedPacket:
             sparse = values
         else:
             segments += _as_segments(values, section.spans)
-    return DecodedPacket(fragment.num_elements, codec_name, tuple(segments), sparse)
+    segments.sort(key=itemgetter(0))
+    decoded = DecodedPacket(fragment.num_elements, codec_name, tuple(segments), sparse)
+    if fragment.num_elements > _MAX_EAGER_ELEMENTS:
+        return decoded
+    return DecodedPacket(fragment.num_elements, codec_name, ((0, decoded.dense()),))
 
 
 def _parse_header(packet: memoryview, fragment: Fragment) -> tuple[str, list[int]]:
@@ -203,10 +214,13 @@ def _check_length(section: _Section, length: int, fragment: Fragment) -> None:
 
 def _as_segments(values: Tensor | QuantizedValues, spans: Spans) -> list[Segment]:
     """Splits the values of a dense section into one segment per contiguous span."""
+    if isinstance(values, QuantizedValues) and values.numel() <= _MAX_EAGER_ELEMENTS:
+        values = DecodedPacket(values.numel(), segments=((0, values),)).dense()
     segments: list[Segment] = []
     first = 0
     for start, length in merge_adjacent(spans):
         is_all = length == values.numel()
-        segments.append((start, values if is_all else values.narrow(0, first, length)))
+        if length:
+            segments.append((start, values if is_all else values.narrow(0, first, length)))
         first += length
     return segments

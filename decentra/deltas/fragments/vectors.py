@@ -7,6 +7,7 @@ Shapes: N elements per vector.
 """
 
 import math
+from collections.abc import Iterator
 from functools import lru_cache
 
 import numpy as np
@@ -19,13 +20,14 @@ from decentra.ids import Buffer, compute_digest
 
 Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float32]
+Doubles = npt.NDArray[np.float64]
 Spans = tuple[tuple[int, int], ...]  # one (start, length) pair per tensor in a vector
 
 FLOAT_BYTES = 4
 FINGERPRINT_BYTES = 8
 # The number of elements to process at a time. Larger chunks do not fit in the CPU cache, and
 # smaller chunks are dominated by per-call overhead.
-PIECE_ELEMENTS = 1 << 19
+PIECE_ELEMENTS = 1 << 18
 
 
 @lru_cache(maxsize=1024)
@@ -65,6 +67,23 @@ def concatenate_spans(values_N: Tensor, spans: Spans) -> Tensor:
     return torch.cat(parts)
 
 
+def iterate_pieces(values_N: Floats, spans: Spans) -> Iterator[Floats]:
+    """Yields the concatenated spans in pieces of `PIECE_ELEMENTS`, as views where possible."""
+    parts = []
+    num_missing = PIECE_ELEMENTS
+    for start, length in merge_adjacent(spans):
+        rest = values_N[start : start + length]
+        while len(rest) >= num_missing:
+            parts.append(rest[:num_missing])
+            yield np.concatenate(parts) if len(parts) > 1 else parts[0]
+            parts, rest, num_missing = [], rest[num_missing:], PIECE_ELEMENTS
+        if len(rest):
+            parts.append(rest)
+            num_missing -= len(rest)
+    if parts:
+        yield np.concatenate(parts) if len(parts) > 1 else parts[0]
+
+
 def as_bytes(values_N: Tensor) -> memoryview:
     """Returns the little-endian bytes of an fp32 vector.
 
@@ -85,6 +104,12 @@ def assert_fits(values_N: Tensor, fragment: Fragment) -> None:
     actual = (values_N.dtype, *values_N.shape)
     expected = (torch.float32, fragment.num_elements)
     assert actual == expected, f"expected {expected} for fragment {fragment.id}, got {actual}"
+
+
+def require_finite(values_N: Tensor) -> None:
+    """Raises `FloatingPointError` unless all elements are finite."""
+    if not is_finite(values_N):
+        raise FloatingPointError
 
 
 def is_finite(values_N: Tensor) -> bool:

@@ -18,7 +18,8 @@ from typing import Protocol
 from torch import Tensor
 
 from decentra.deltas.compression.codec.block import BlockCodec, QuantizedValues
-from decentra.deltas.compression.codec.topk import SparseValues, TopK
+from decentra.deltas.compression.codec.sparse import SparseValues
+from decentra.deltas.compression.codec.topk import TopK
 from decentra.deltas.fragments.vectors import (
     FLOAT_BYTES,
     Spans,
@@ -26,6 +27,7 @@ from decentra.deltas.fragments.vectors import (
     concatenate_spans,
     is_finite,
     read_floats,
+    require_finite,
     total_length,
 )
 from decentra.errors import RejectedPayload
@@ -55,7 +57,11 @@ class Codec(Protocol):
         """Returns the maximum size of an encoded section in bytes."""
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
-        """Encodes the finite fp32 values in `spans` as a section."""
+        """Encodes the fp32 values in `spans` as a section.
+
+        Raises:
+            FloatingPointError: If any of them is infinite or NaN.
+        """
 
     def decode(self, data: Buffer, spans: Spans) -> Tensor | QuantizedValues | SparseValues:
         """Decodes a section into finite values that are bitwise identical on every machine.
@@ -81,7 +87,9 @@ class Fp32:
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
         """Returns the encoded section, which may share memory with `values_N`."""
-        return as_bytes(concatenate_spans(values_N, spans))
+        values_n = concatenate_spans(values_N, spans)
+        require_finite(values_n)
+        return as_bytes(values_n)
 
     def decode(self, data: Buffer, spans: Spans) -> Tensor:
         """Returns the decoded values, fp32 [n]."""

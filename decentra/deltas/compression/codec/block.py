@@ -20,7 +20,8 @@ overhead while torch is faster at broadcasting a scale over a block.
 Shapes: N elements per fragment, n elements per section or processing chunk, M blocks, B = 128.
 """
 
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +33,7 @@ from decentra.deltas.fragments.vectors import (
     PIECE_ELEMENTS,
     Floats,
     Spans,
-    concatenate_spans,
+    iterate_pieces,
     total_length,
 )
 from decentra.errors import RejectedPayload
@@ -46,8 +47,10 @@ _MIN_SCALE = 2.0**-125
 _ZERO_POINT = {4: 8.0, 2: 1.5}
 # The largest absolute level that any packet can encode, even a malicious one, per bit width.
 _MAX_LEVEL = {8: 128.0, 4: 8.0, 2: 1.5}
-# The shifts that pack one-byte levels into a single byte or unpack them, per bit width.
+# The shifts that pack one-byte levels into a single byte, per bit width.
 _SHIFTS = {4: (4,), 2: (6, 12)}
+# The four levels that each byte of int2 stands for.
+_INT2_LEVELS = ((np.arange(256)[:, None] >> np.arange(0, 8, 2) & 3) - 1.5).astype(np.float32)
 
 
 @dataclass(frozen=True)
@@ -85,8 +88,7 @@ class BlockCodec:
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
         """Encodes the values in `spans` as a section."""
-        values_n = concatenate_spans(values_N, spans).numpy()
-        num_blocks = _num_blocks(len(values_n))
+        num_blocks = _num_blocks(total_length(spans))
         section = np.empty(self.max_size(spans), np.uint8)
         scales_M1 = section[: FLOAT_BYTES * num_blocks].view("<f4")[:, None]
         packed = section[FLOAT_BYTES * num_blocks :]
@@ -95,8 +97,8 @@ class BlockCodec:
             (min(PIECE_ELEMENTS // BLOCK_ELEMENTS, num_blocks), BLOCK_ELEMENTS), np.float32
         )
 
-        for start in range(0, len(values_n), PIECE_ELEMENTS):
-            piece_n = values_n[start : start + PIECE_ELEMENTS]
+        for index, piece_n in enumerate(iterate_pieces(values_N.numpy(), spans)):
+            start = index * PIECE_ELEMENTS
             piece_MB = _as_blocks(piece_n)
             first_block = start // BLOCK_ELEMENTS
             piece_scales_M1 = scales_M1[first_block : first_block + len(piece_MB)]
@@ -126,6 +128,8 @@ class BlockCodec:
         # Non-negative floats sort like their bit patterns, and integer comparison is faster.
         absmax_bits_M1 = from_numpy(magnitudes_MB.view(np.int32)).amax(1, keepdim=True)
         absmax_M1 = absmax_bits_M1.numpy().view(np.float32)
+        if not np.isfinite(absmax_M1).all():
+            raise FloatingPointError
         unbounded_M1 = absmax_M1 * (1 / self.levels)
         np.minimum(np.maximum(unbounded_M1, _MIN_SCALE), self.max_scale, out=scales_M1)
 
@@ -180,61 +184,52 @@ class QuantizedValues:
 
     def narrow(self, _dim: int, start: int, length: int) -> QuantizedValues:
         """Returns a view of a subrange, like `Tensor.narrow`."""
-        return replace(self, first=self.first + start, num_elements=length)
+        return QuantizedValues(self.scales_M, self.packed, self.bits, length, self.first + start)
 
     def max_abs(self) -> float:
         """Returns an upper bound on the absolute values."""
         return float(self.scales_M.max()) * _MAX_LEVEL[self.bits]
 
-    def write_to(self, out_n: Tensor) -> None:
-        """Dequantizes into `out_n`, fp32 [n]. The result is bitwise identical on every machine."""
+    def write_to(self, out_n: Floats) -> None:
+        """Dequantizes into `out_n`. The result is bitwise identical on every machine."""
         for start in range(0, self.num_elements, PIECE_ELEMENTS):
-            piece_n = out_n.numpy()[start : start + PIECE_ELEMENTS]
-            scales_M1 = self._unpack(start, piece_n)
-            from_numpy(piece_n.reshape(len(scales_M1), -1)).mul_(scales_M1)
+            piece_n = out_n[start : start + PIECE_ELEMENTS]
+            if self.first % BLOCK_ELEMENTS or len(piece_n) % BLOCK_ELEMENTS:
+                blocks_n = np.empty(len(piece_n) + 2 * BLOCK_ELEMENTS, np.float32)
+                piece_n[:] = self._dequantize(start, len(piece_n), blocks_n)
+            else:
+                self._dequantize(start, len(piece_n), piece_n)
 
-    def add_to(self, total_n: Tensor, weight: float) -> None:
-        """Adds `weight` times the values to `total_n`, fp32 [n]."""
-        # Reuse one buffer for all chunks.
-        buffer_n = np.empty(min(PIECE_ELEMENTS, self.num_elements), np.float32)
+    def pieces(self) -> Iterator[tuple[int, Floats]]:
+        """Yields the (start, values) of consecutive pieces, each overwriting the previous one."""
+        blocks_n = np.empty(min(PIECE_ELEMENTS, self.num_elements) + 2 * BLOCK_ELEMENTS, np.float32)
         for start in range(0, self.num_elements, PIECE_ELEMENTS):
-            piece_n = total_n.numpy()[start : start + PIECE_ELEMENTS]
-            levels_n = buffer_n[: len(piece_n)]
-            scales_M1 = self._unpack(start, levels_n)
-            piece_MB = from_numpy(piece_n.reshape(len(scales_M1), -1))
-            levels_MB = from_numpy(levels_n.reshape(len(scales_M1), -1))
-            piece_MB.addcmul_(levels_MB, scales_M1, value=weight)
+            length = min(PIECE_ELEMENTS, self.num_elements - start)
+            yield start, self._dequantize(start, length, blocks_n)
 
-    def _unpack(self, start: int, levels_n: Floats) -> Tensor:
-        """Unpacks the levels beginning at `start` into `levels_n` and returns their scales, [M, 1].
-
-        If the range is not aligned to block boundaries, one scale per element is returned (M = n).
-        """
-        length = len(levels_n)
+    def _dequantize(self, start: int, length: int, blocks_n: Floats) -> Floats:
+        """Writes the blocks that overlap a subrange into `blocks_n`, and returns the subrange."""
         first_block, num_skipped = divmod(self.first + start, BLOCK_ELEMENTS)
-        end_block = first_block + _num_blocks(num_skipped + length)
-        requested = slice(num_skipped, num_skipped + length)
-
-        floored_n = self._floored_levels(first_block, end_block)[requested]
-        from_numpy(levels_n).copy_(from_numpy(floored_n))  # torch casts twice as fast as numpy
-        if self.bits == 2:
-            levels_n += 0.5
-        scales_M = self.scales_M[first_block:end_block]
-        if num_skipped or length % BLOCK_ELEMENTS:
-            scales_M = scales_M.repeat(BLOCK_ELEMENTS)[requested]
-        return from_numpy(scales_M[:, None])
-
-    def _floored_levels(self, first_block: int, end_block: int) -> npt.NDArray[np.int8]:
+        num_blocks = _num_blocks(num_skipped + length)
         block_bytes = BLOCK_ELEMENTS * self.bits // 8
-        packed = self.packed[first_block * block_bytes : end_block * block_bytes]
-        words = np.frombuffer(packed, np.uint8).astype(_word_dtype(self.bits))
-        levels_n = words.view(np.int8)
-        if self.bits < 8:
-            for shift in _SHIFTS[self.bits]:
-                words |= words * (1 << shift)  # faster than a shift
-            levels_n &= (1 << self.bits) - 1
-            levels_n -= 1 << (self.bits - 1)
-        return levels_n
+        first_byte = first_block * block_bytes
+        packed = np.frombuffer(self.packed[first_byte:][: num_blocks * block_bytes], np.uint8)
+
+        num_levels = len(packed) * 8 // self.bits
+        levels_n = blocks_n[:num_levels]
+        if self.bits == 2:
+            _INT2_LEVELS.take(packed, axis=0, out=levels_n.reshape(-1, 4), mode="wrap")
+        elif self.bits == 4:
+            words = packed.astype("<u2")
+            words |= words * 16  # faster than a shift
+            words &= 0x0F0F
+            levels_n[:] = words.view(np.int8) - 8
+        else:
+            levels_n[:] = packed.view(np.int8)
+        levels_MB = blocks_n[: num_blocks * BLOCK_ELEMENTS].reshape(-1, BLOCK_ELEMENTS)
+        scales_M1 = self.scales_M[first_block : first_block + num_blocks, None]
+        from_numpy(levels_MB).mul_(from_numpy(scales_M1))
+        return blocks_n[num_skipped : num_skipped + length]
 
 
 def _word_dtype(bits: int) -> str:

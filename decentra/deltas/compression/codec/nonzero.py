@@ -24,6 +24,7 @@ from decentra.deltas.fragments.vectors import (
     concatenate_spans,
     is_finite,
     read_floats,
+    require_finite,
     total_length,
 )
 from decentra.errors import RejectedPayload
@@ -51,6 +52,7 @@ class NonzeroBlocks:
         starts_M = np.arange(0, len(values_n), BLOCK_ELEMENTS)
         is_sent_M = np.logical_or.reduceat(values_n != 0, starts_M)
         values_K = values_n[_expand_mask(is_sent_M, len(values_n))]
+        require_finite(torch.from_numpy(values_K))
         return np.packbits(is_sent_M).tobytes() + values_K.astype("<f4").tobytes()
 
     def decode(self, data: Buffer, spans: Spans) -> Tensor:

@@ -15,65 +15,98 @@ layout:
 Chunks never cross tensor boundaries. If a tensor's last chunk is shorter, k is reduced in
 proportion, to a minimum of 1.
 
-Shapes: N elements per fragment, M chunks, C elements per chunk, K kept values across all chunks.
+Shapes: N elements per fragment, M chunks, C elements per chunk, K kept values across all chunks,
+k kept values per chunk.
 """
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import NamedTuple
 
 import numpy as np
-from torch import Tensor
+import numpy.typing as npt
+from torch import Tensor, from_numpy
 
+from decentra.deltas.compression.codec.sparse import Positions, SparseValues
 from decentra.deltas.compression.codec.support import (
     CHUNK_ELEMENTS,
-    decode_support,
+    decode_steps,
     encode_support,
+    max_step_sum,
     max_support_bytes,
 )
-from decentra.deltas.fragments.vectors import Floats, Ints, Spans, merge_adjacent
+from decentra.deltas.fragments.vectors import Floats, Ints, Spans, merge_adjacent, require_finite
 from decentra.errors import RejectedPayload
 from decentra.ids import Buffer
 
 _SCALE_BYTES = 2
-_ROWS_PER_BATCH = 256  # partitioning all rows at once would use more memory than the input
+_BATCH_ELEMENTS = 1 << 17  # the temporaries of a batch of chunks stay in the CPU cache
+# The fp32 sign bits of the eight values that each byte of signs stands for.
+_SIGN_BITS = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1).astype(np.uint32) << 31
 
 
-class SparseValues(NamedTuple):
-    """The non-zero values of a fragment in coordinate format.
+class _Chunks:
+    """Consecutive chunks in an array of kept values.
 
     Attributes:
-        positions_K: Indices into the fragment's vector, in strictly ascending order.
-        values_K: The values at these indices.
+        starts_M: The start of each chunk in the fragment.
+        lengths_M: The number of elements in each chunk.
+        kept_M: The number of kept values in each chunk.
+        firsts_M: The index of each chunk's first kept value.
+        num_kept: The number of kept values K.
     """
 
-    positions_K: Ints
-    values_K: Floats
+    def __init__(self, chunks: list[tuple[int, int, int]]) -> None:
+        self.starts_M, self.lengths_M, self.kept_M = np.array(chunks, np.int64).T.copy()
+        self.firsts_M = self.kept_M.cumsum() - self.kept_M
+        self.num_kept = int(self.kept_M.sum())
 
 
-@dataclass(frozen=True, eq=False)
-class _Chunks:
-    """The chunks of a section. Full chunks come first, followed by each tensor's partial chunk."""
+class _Layout:
+    """The chunks of a section.
 
-    starts_M: Ints
-    lengths_M: Ints
-    kept_M: Ints
+    Attributes:
+        sent: The chunks as they are sent: full ones first, followed by each tensor's partial chunk.
+        ordered: The same chunks in the order of the fragment.
+        order_M: The index in `sent` of each chunk in `ordered`.
+        runs: The spans of kept values that, concatenated, turn the first order into the second.
+        batches: Indices of sent chunks that have the same length, and are encoded together.
+        position_dtype: The narrowest type in which positions cannot overflow.
+        signs_at: The offset of the signs in bytes.
+        support_at: The offset of the positions in bytes.
+    """
 
-    @property
-    def scale_bytes(self) -> int:
-        return _SCALE_BYTES * len(self.kept_M)
+    def __init__(self, spans: Spans, kept_per_chunk: int) -> None:
+        chunks = []
+        for start, length in spans:
+            for offset in range(0, length, CHUNK_ELEMENTS):
+                chunk_length = min(CHUNK_ELEMENTS, length - offset)
+                num_kept = max(1, kept_per_chunk * chunk_length // CHUNK_ELEMENTS)
+                chunks.append((start + offset, chunk_length, num_kept))
+        self.sent = sent = _Chunks(sorted(chunks, key=lambda chunk: chunk[1] < CHUNK_ELEMENTS))
+        self.ordered = _Chunks(sorted(chunks))
+        self.order_M = sent.starts_M.argsort()
+        firsts, counts = sent.firsts_M[self.order_M].tolist(), self.ordered.kept_M.tolist()
+        self.runs = merge_adjacent(tuple(zip(firsts, counts, strict=True)))
 
-    @property
-    def num_kept(self) -> int:
-        return int(self.kept_M.sum())
+        self.batches: list[Ints] = []
+        for length in sorted(set(sent.lengths_M.tolist())):
+            indices = np.flatnonzero(sent.lengths_M == length)
+            batch_size = _BATCH_ELEMENTS // length
+            self.batches += np.split(indices, range(batch_size, len(indices), batch_size))
 
-    @property
-    def sign_bytes(self) -> int:
-        return (self.num_kept + 7) // 8
+        largest = max(int(sent.starts_M.max()) + CHUNK_ELEMENTS, max_step_sum(sent.kept_M))
+        self.position_dtype = np.int32 if largest < 2**31 else np.int64
+        self.signs_at = _SCALE_BYTES * len(chunks)
+        self.support_at = self.signs_at + (sent.num_kept + 7) // 8
 
-    def repeat_per_kept(self, values_M: np.ndarray) -> np.ndarray:
-        """Repeats each chunk's value for all its kept positions, [K]."""
-        return np.repeat(values_M, self.kept_M)
+    def reorder[T: np.generic](self, sent_K: npt.NDArray[T]) -> npt.NDArray[T]:
+        """Returns the items in the order of the fragment, without a copy if possible."""
+        if len(self.runs) == 1:
+            return sent_K
+        return np.concatenate([sent_K[first : first + count] for first, count in self.runs])
+
+
+_get_layout = lru_cache(maxsize=256)(_Layout)
 
 
 @dataclass(frozen=True)
@@ -98,98 +131,92 @@ class TopK:
 
     def max_size(self, spans: Spans) -> int:
         """Returns an upper bound on the size of an encoded section in bytes."""
-        chunks = _make_chunks(spans, self.kept_per_chunk)
-        return chunks.scale_bytes + chunks.sign_bytes + max_support_bytes(chunks.kept_M)
+        layout = _get_layout(spans, self.kept_per_chunk)
+        return layout.support_at + max_support_bytes(layout.sent.kept_M)
 
+    @np.errstate(invalid="ignore")
     def encode(self, values_N: Tensor, spans: Spans) -> bytes:
         """Encodes the values in `spans` as a section."""
-        chunks = _make_chunks(spans, self.kept_per_chunk)
-        values = values_N.numpy()
-        positions_K = self._select(values, spans, chunks)
-        kept_K = values[chunks.repeat_per_kept(chunks.starts_M) + positions_K]
+        layout = _get_layout(spans, self.kept_per_chunk)
+        chunks = layout.sent
+        means_M = np.empty(len(chunks.kept_M), "<f4")
+        offsets_K = np.empty(chunks.num_kept, np.int16)
+        is_negative_K = np.empty(chunks.num_kept, bool)
+        for batch in layout.batches:
+            length, k = int(chunks.lengths_M[batch[0]]), int(chunks.kept_M[batch[0]])
+            values_MC = _windows(values_N.numpy(), length)[chunks.starts_M[batch]]
+            indices_Mk = top_k_indices(values_MC, k)
+            kept_Mk = values_MC.take(indices_Mk, mode="wrap")  # the fastest mode
+            firsts_M = chunks.firsts_M[batch]
+            _windows(is_negative_K, k)[firsts_M] = kept_Mk < 0
+            _windows(offsets_K, k)[firsts_M] = indices_Mk - length * np.arange(len(batch))[:, None]
+            means_M[batch] = np.abs(kept_Mk).sum(axis=1, dtype=np.float64) / k
 
-        first_M = np.cumsum(chunks.kept_M) - chunks.kept_M
-        means_M = np.add.reduceat(np.abs(kept_K, dtype=np.float64), first_M) / chunks.kept_M
-        scales_M = (means_M.astype("<f4").view("<u4") >> 16).astype("<u2")
-        signs = np.packbits(kept_K < 0)
-        support = encode_support(positions_K, chunks.kept_M)
-        return b"".join((scales_M.tobytes(), signs.tobytes(), support))
+        require_finite(from_numpy(means_M))  # infinite and NaN values are always kept
+        scales_M = (means_M.view("<u4") >> 16).astype("<u2")
+        support = encode_support(offsets_K, chunks.kept_M)
+        return b"".join((scales_M.tobytes(), np.packbits(is_negative_K).tobytes(), support))
 
     def decode(self, data: Buffer, spans: Spans) -> SparseValues:
         """Returns the kept values and their positions in the fragment."""
-        chunks = _make_chunks(spans, self.kept_per_chunk)
-        num_chunks = len(chunks.kept_M)
-        signs_at = chunks.scale_bytes
-        support_at = signs_at + chunks.sign_bytes
-        if len(data) < support_at:
+        layout = _get_layout(spans, self.kept_per_chunk)
+        num_chunks = len(layout.order_M)
+        if len(data) < layout.support_at:
             raise RejectedPayload(
                 "malformed", f"{len(data)} bytes are too few for {num_chunks} {self.name} chunks"
             )
-
-        upper_halves_M = np.frombuffer(data, "<u2", num_chunks)
-        scales_M = (upper_halves_M.astype("<u4") << 16).view("<f4")
-        if not np.isfinite(scales_M).all():
+        scale_bits_M = np.frombuffer(data, "<u2", num_chunks).astype(np.uint32) << 16
+        if not np.isfinite(scale_bits_M.view(np.float32)).all():
             raise RejectedPayload(
                 "not-finite", f"a {self.name} chunk contains infinite or NaN values"
             )
+        positions_K = _decode_positions(memoryview(data)[layout.support_at :], layout)
 
-        positions_K = decode_support(memoryview(data)[support_at:], chunks.kept_M)
-        has_short_chunk = chunks.lengths_M.min() < CHUNK_ELEMENTS
-        if has_short_chunk and (positions_K >= chunks.repeat_per_kept(chunks.lengths_M)).any():
-            raise RejectedPayload("malformed", "a top-k index is out of range for its tensor")
-
-        signs = np.frombuffer(data, np.uint8, count=support_at - signs_at, offset=signs_at)
-        is_negative_K = np.unpackbits(signs, count=chunks.num_kept).view(bool)
-        scales_K = chunks.repeat_per_kept(scales_M)
-        values_K = np.where(is_negative_K, -scales_K, scales_K)
-        positions_K += chunks.repeat_per_kept(chunks.starts_M)
-        if not has_short_chunk:
-            return SparseValues(positions_K, values_K)
-        order_K = np.argsort(positions_K, kind="stable")  # merges the two sorted runs
-        return SparseValues(positions_K[order_K], values_K[order_K])
-
-    def _select(self, values_N: Floats, spans: Spans, chunks: _Chunks) -> Ints:
-        """Returns the positions of the kept values within their chunks, [K]."""
-        full_spans = []
-        for start, length in spans:
-            if length >= CHUNK_ELEMENTS:
-                full_spans.append((start, length - length % CHUNK_ELEMENTS))
-
-        positions = []
-        for start, length in merge_adjacent(tuple(full_spans)):
-            values_MC = values_N[start : start + length].reshape(-1, CHUNK_ELEMENTS)
-            positions.append(top_k_columns(values_MC, self.kept_per_chunk))
-        for index in np.flatnonzero(chunks.lengths_M < CHUNK_ELEMENTS):
-            start = chunks.starts_M[index]
-            values_1C = values_N[None, start : start + chunks.lengths_M[index]]
-            positions.append(top_k_columns(values_1C, int(chunks.kept_M[index])))
-        return np.concatenate(positions)
+        signs = np.frombuffer(data, np.uint8)[layout.signs_at : layout.support_at]
+        bits_K = _SIGN_BITS.take(signs, axis=0, mode="wrap").reshape(-1)[: len(positions_K)]
+        bits_K ^= scale_bits_M.repeat(layout.sent.kept_M)
+        values_K = layout.reorder(bits_K).view(np.float32)
+        return SparseValues(positions_K, values_K, layout.ordered.firsts_M)
 
 
-def top_k_columns(values_MC: Floats, k: int) -> Ints:
-    """Returns the columns of each row's k largest magnitudes, [M * k], ascending within a row."""
-    columns = []
-    for start in range(0, len(values_MC), _ROWS_PER_BATCH):
-        magnitudes_MC = np.abs(values_MC[start : start + _ROWS_PER_BATCH])
-        # Partition the negated values, because a sum of sparse deltas is mostly zero and
-        # `argpartition` is slow when the smallest values are tied.
-        negated_MC = np.negative(magnitudes_MC, out=magnitudes_MC)
-        largest_Mk = np.argpartition(negated_MC, k - 1, axis=1)[:, :k]
-        columns.append(np.sort(largest_Mk, axis=1).reshape(-1))
-    return np.concatenate(columns)
+def top_k_indices(values_MC: Floats, k: int) -> Ints:
+    """Returns the flat indices of each row's k largest magnitudes, [M, k], in ascending order.
+
+    Among equal magnitudes, the first ones are kept.
+    """
+    # Non-negative floats sort like their bit patterns, and integers are partitioned faster.
+    magnitudes_MC = np.abs(values_MC).view(np.int32)
+    # Reverse the order, because a sum of sparse deltas is mostly zero, and `partition` is slow on
+    # some processors when the smallest values are tied.
+    reversed_MC = ~magnitudes_MC
+    reversed_MC.partition(k - 1, axis=1)
+    thresholds_M1 = ~reversed_MC[:, k - 1 : k]
+    is_kept_MC = magnitudes_MC >= thresholds_M1
+    if np.count_nonzero(is_kept_MC) > len(values_MC) * k:
+        # Drop the last values at the threshold, in the rows that have too many.
+        (ties,) = (magnitudes_MC == thresholds_M1).reshape(-1).nonzero()
+        ends_M = ties.searchsorted(values_MC.shape[1] * np.arange(len(values_MC) + 1))
+        num_wanted_M = (reversed_MC[:, :k] == ~thresholds_M1).sum(axis=1)
+        limits = (ends_M[:-1] + num_wanted_M).repeat(ends_M[1:] - ends_M[:-1])
+        is_kept_MC.reshape(-1)[ties] = np.arange(len(ties)) < limits
+    return np.flatnonzero(is_kept_MC).reshape(-1, k)
 
 
-@lru_cache(maxsize=64)
-def _make_chunks(spans: Spans, kept_per_chunk: int) -> _Chunks:
-    full_chunks = []
-    short_chunks = []
-    for start, length in spans:
-        short_length = length % CHUNK_ELEMENTS
-        short_start = start + length - short_length
-        for chunk_start in range(start, short_start, CHUNK_ELEMENTS):
-            full_chunks.append((chunk_start, CHUNK_ELEMENTS, kept_per_chunk))
-        if short_length:
-            num_kept = max(1, kept_per_chunk * short_length // CHUNK_ELEMENTS)
-            short_chunks.append((short_start, short_length, num_kept))
-    starts_M, lengths_M, kept_M = np.array(full_chunks + short_chunks, np.int64).T
-    return _Chunks(starts_M, lengths_M, kept_M)
+def _decode_positions(support: Buffer, layout: _Layout) -> Positions:
+    """Returns the positions of the kept values in the fragment, [K], in ascending order."""
+    steps_K = layout.reorder(decode_steps(support, layout.sent.kept_M, layout.position_dtype))
+    chunks = layout.ordered
+    reaches_M = np.add.reduceat(steps_K, chunks.firsts_M, dtype=steps_K.dtype)
+    if (reaches_M > chunks.lengths_M).any():
+        raise RejectedPayload("malformed", "a top-k index is out of range for its chunk")
+    # Let each chunk's first step start from the previous chunk's last position.
+    jumps_M = chunks.starts_M - 1
+    jumps_M[1:] -= jumps_M[:-1] + reaches_M[:-1]
+    steps_K[chunks.firsts_M] += jumps_M
+    positions_K: Positions = steps_K.cumsum(dtype=steps_K.dtype)
+    return positions_K
+
+
+def _windows[T: np.generic](values: npt.NDArray[T], length: int) -> npt.NDArray[T]:
+    """Returns a writable view whose row i is `values[i : i + length]`."""
+    return from_numpy(values).unfold(0, length, 1).numpy()
