@@ -29,7 +29,6 @@ class Feature(Enum):
     CREDIT = "token counts for each peer"
 
     MOMENTUM_HANDOVER = "handover of the outer momentum"
-    PERSONAL_CLIPPING = "separate clipping of personal invites and slow trainers"
     UNDISCOUNTED_OWN_DATA = "full weight for late deltas on a peer's own data"
     INVITE_EXPIRY = "expiry of an invitee's place"
     EARLIER_SETS = "earlier validation sets"
@@ -39,7 +38,7 @@ class Feature(Enum):
     # Earlier, a `max_length` of None also kept plain text from being split into windows.
     DYNAMIC_LENGTH = "sequence length that follows the data"
 
-    OUTLIER_BOUND = "outlier bound"
+    DELTA_STEPS = "step counts in deltas"
     ADMISSION_SWITCH = "admission switch"
     PROMOTIONS = "promotions"
     # Earlier, any peer could replace the public dataset with its own data.
@@ -56,6 +55,7 @@ class Feature(Enum):
     REQUIRED_TOOLS = "check for a row's tools"
     # Earlier, a peer with fewer steps than rounds sat some of them out.
     FULL_ROUNDS = "steps of every peer in every round"
+    LOGGED_AGREEMENT = "record of the members' agreement"
 
 
 # Each supported format, with the features that it adds to those of the formats before it.
@@ -64,7 +64,6 @@ FORMATS: Mapping[int, tuple[Feature, ...]] = {
     13: (Feature.STAGES, Feature.BRANCHES, Feature.POSITIONS, Feature.CREDIT),
     14: (
         Feature.MOMENTUM_HANDOVER,
-        Feature.PERSONAL_CLIPPING,
         Feature.UNDISCOUNTED_OWN_DATA,
         Feature.INVITE_EXPIRY,
         Feature.EARLIER_SETS,
@@ -73,7 +72,7 @@ FORMATS: Mapping[int, tuple[Feature, ...]] = {
         Feature.DYNAMIC_LENGTH,
     ),
     15: (
-        Feature.OUTLIER_BOUND,
+        Feature.DELTA_STEPS,
         Feature.ADMISSION_SWITCH,
         Feature.PROMOTIONS,
         Feature.BINDING_DATASET,
@@ -82,7 +81,7 @@ FORMATS: Mapping[int, tuple[Feature, ...]] = {
         Feature.ROW_OPTIONS,
         Feature.EARLIER_ROWS,
     ),
-    16: (Feature.REQUIRED_TOOLS, Feature.FULL_ROUNDS),
+    16: (Feature.REQUIRED_TOOLS, Feature.FULL_ROUNDS, Feature.LOGGED_AGREEMENT),
 }
 SUPPORTED_FORMATS = tuple(FORMATS)
 CURRENT_FORMAT = max(FORMATS)  # The format of new runs.

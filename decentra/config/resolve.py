@@ -109,8 +109,8 @@ def _aggregation(manifest: Manifest) -> AggregationRules:
         judges_guests=outer.judges_guests,
         clips_deltas=outer.clipping,
         max_weight=outer.max_weight,
-        spares_personal_and_slow=manifest.has(Feature.PERSONAL_CLIPPING),
-        bounds_outliers=outer.clipping and manifest.has(Feature.OUTLIER_BOUND),
+        knows_steps=manifest.is_sync or manifest.has(Feature.DELTA_STEPS),
+        logs_agreement=manifest.has(Feature.LOGGED_AGREEMENT),
         peak_lr=manifest.inner_lr,
         plausible_step=outer.plausible_step or manifest.inner_lr,
     )
@@ -148,7 +148,7 @@ def _codecs(manifest: Manifest) -> CodecRules:
         # A sync round needs a delta from every participant, and weighs it by its declared steps.
         min_tokens=0 if is_sync else 1,
         coarse_token_divisor=1 if is_sync else 2,
-        reports_steps=not is_sync and manifest.has(Feature.OUTLIER_BOUND),
+        reports_steps=not is_sync and manifest.has(Feature.DELTA_STEPS),
     )
 
 

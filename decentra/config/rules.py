@@ -113,9 +113,8 @@ class AggregationRules:
         judges_guests: Whether the deltas of guests are judged, once the run has members.
         clips_deltas: Whether deltas are clipped relative to each other.
         max_weight: The maximum averaging weight of a peer, as a multiple of the median.
-        spares_personal_and_slow: Whether clipping spares the peers with a personal invite, and
-            leaves slow trainers out of the median.
-        bounds_outliers: Whether `deltas.outer.outliers` applies to every delta.
+        knows_steps: Whether the number of local steps in each delta is known.
+        logs_agreement: Whether the log records how well the members agree, for a later host.
         peak_lr: The peak inner learning rate of the first stage, if the run knows it.
         plausible_step: The typical change of a weight in one local step, if the run knows it.
     """
@@ -127,8 +126,8 @@ class AggregationRules:
     judges_guests: bool
     clips_deltas: bool
     max_weight: float
-    spares_personal_and_slow: bool
-    bounds_outliers: bool
+    knows_steps: bool
+    logs_agreement: bool
     peak_lr: float | None
     plausible_step: float | None
 

@@ -142,8 +142,6 @@ class Agent:
         self.delta_queues = classes.delta_queues(self.session, deps)
         self._checker = UpdateChecker(self.session, self.replica, deps)
         self._reducer = Reducer(
-            rules=rules.aggregation,
-            codecs=rules.codecs,
             view=self.view,
             replica=self.replica,
             delta_queues=self.delta_queues,

@@ -71,6 +71,7 @@ def _updated(
         limit=update.limit,
         reducer=update.reducer,
         residual=update.residual,
+        agreement=before.agreement if update.agreement is None else update.agreement,
     )
 
 

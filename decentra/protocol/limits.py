@@ -6,7 +6,7 @@ parameter group (fragment).
 The clipping threshold ("limit") is a multiple of the exponential moving average (EMA) of past
 update norms. The host recomputes it after each update of an asynchronous run. The aggregating peer
 clips the next update to the threshold, and the host rejects an update that exceeds it. Unlike the
-outlier clipping in `outer.clipping`, this also works if a round has only one contributor.
+bounds in `deltas.outer.bounds`, this also works if a round has only one contributor.
 
 Trainers add the clipped remainder to their next deltas (error feedback), so no progress is lost
 unless `codec.error_decay` is set.

@@ -133,6 +133,13 @@ def is_delta_due(
     return not plan.current_trainers or trainer in plan.current_trainers
 
 
+def waiting_guests(plan: Plan, guests: Collection[PeerId]) -> set[PeerId]:
+    """Returns the guests that may not send a delta in this round, because it is not their turn."""
+    if not plan.current_trainers:
+        return set()
+    return set(guests).difference(plan.current_trainers, plan.slow.trainers)
+
+
 def active_fraction(
     plan: Plan,
     senders: Collection[PeerId],

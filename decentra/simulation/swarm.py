@@ -1,15 +1,14 @@
 """Simulates the rounds of a fault-free run. The peers run sequentially on one model instance.
 
-The simulation uses the production code for step scheduling, expert assignment, codecs, clipping
-and the outer step. For a synchronous run, it therefore produces the same weights as a real run.
+The simulation uses the production code for step scheduling, expert assignment, codecs and
+aggregation. For a synchronous run, it therefore produces the same weights as a real run.
 
 For an asynchronous run, all rounds are assumed to take the same time, so a peer's speed is modelled
 by its number of steps. At the end of a round, the production pacing rules decide which peers send a
 delta. The peers keep training, and receive the update after `update_delay` of the next round. This
 module performs no I/O.
 
-Shapes: N elements per fragment, W words per packed fragment, S state vectors of the outer
-optimizer, L layers, E experts.
+Shapes: N elements per fragment, W words per packed fragment, L layers, E experts.
 """
 
 import time
@@ -28,11 +27,11 @@ from decentra.config.resolve import resolve
 from decentra.config.rules import ExpertRules
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import Fragment, Layout
-from decentra.deltas.outer.clipping import Clipper, WeightedDelta
-from decentra.deltas.outer.guests import GuestJudge
+from decentra.deltas.outer.aggregator import Aggregator, RoundResult
+from decentra.deltas.outer.guests import expected_agreement
+from decentra.deltas.outer.inputs import RoundInfo, SliceRound, Trainers, WeightedDelta
 from decentra.deltas.outer.optimizers import OuterOptimizer
 from decentra.deltas.outer.outliers import is_established
-from decentra.deltas.outer.round import Round, RoundResult, SliceRound, reduce_round
 from decentra.deltas.verdicts import Verdict
 from decentra.errors import ConfigError
 from decentra.ids import FragmentId, PeerId, get_experts, is_trained
@@ -68,8 +67,7 @@ class Learner:
         forge: For a malicious peer, a function that returns a forged delta to replace the real one.
         claimed_speedup: For a malicious peer, the factor by which it overstates its throughput.
         is_allowed: Whether the peer's deltas are exempt from clipping, as after `decentra allow`.
-        has_personal_invite: Whether the peer joined with a single-use invite, which relaxes
-            clipping. False simulates a shared invite or an open run.
+        is_guest: Whether the peer is a guest, which is judged if the run judges its guests.
         num_experts: The number of movable experts that fit in its memory; default: the run's share.
     """
 
@@ -78,7 +76,7 @@ class Learner:
     forge: Callable[[Fragment, WeightedDelta], WeightedDelta] | None = None
     claimed_speedup: float = 1.0
     is_allowed: bool = False
-    has_personal_invite: bool = True
+    is_guest: bool = False
     num_experts: int | None = None
 
 
@@ -255,11 +253,9 @@ class _Peer:
 class _FragmentHistory:
     """The host's aggregation state for one fragment. `updates` is ordered newest first."""
 
-    clipper: Clipper
+    aggregator: Aggregator
     logged: log.FragmentState
     updates: deque[bytes]
-    residual: bytes = b""
-    state_SN: Tensor | None = None
 
 
 class SimulatedSwarm:
@@ -300,16 +296,12 @@ class SimulatedSwarm:
         self._plan = Plan()
         self._sampler = ClientSampler()
         self._allowed = {PeerId(name) for name, learner in learners.items() if learner.is_allowed}
-        self._personal = {PeerId(name) for name in learners if learners[name].has_personal_invite}
-        if manifest.admission.mode == "open" and not manifest.outer.judges_guests:
-            self._personal = set()  # its peers share one invite
-        self._judge = None
-        self._guests: dict[PeerId, bool] = {}  # whether each guest's latest delta counted
-        if manifest.outer.judges_guests and self._personal:
-            members = self._personal | self._allowed
-            self._judge = GuestJudge(manifest.outer.max_weight)
-            self._guests = {PeerId(name): False for name in learners if name not in members}
-        self._optimizer = optimizer or load_outer_optimizer(manifest)
+        guests = [PeerId(name) for name, learner in learners.items() if learner.is_guest]
+        self._is_judging = rules.aggregation.judges_guests and len(guests) < len(learners)
+        # Whether each judged guest's latest delta counted.
+        self._guests = dict.fromkeys(guests if self._is_judging else (), False)
+        self._agreements: dict[FragmentId, float] = {}
+        optimizer = optimizer or load_outer_optimizer(manifest)
         fragments = model.layout.fragments
         self._peers: dict[PeerId, _Peer] = {}
         sizes = {name: learner.num_experts for name, learner in learners.items()}
@@ -330,10 +322,10 @@ class SimulatedSwarm:
         self._histories = {}
         num_kept_updates = weight_average.MAX_AVERAGED_ROUNDS if manifest.is_pretraining else 0
         for fragment in fragments:
-            clipper = Clipper(fragment, manifest.outer.max_weight)
+            aggregator = Aggregator(fragment, rules.aggregation, rules.codecs, optimizer)
             logged = log.FragmentState(fragment.id, NO_DIGEST)
             updates = deque[bytes](maxlen=num_kept_updates)
-            self._histories[fragment.id] = _FragmentHistory(clipper, logged, updates)
+            self._histories[fragment.id] = _FragmentHistory(aggregator, logged, updates)
 
     @property
     def is_over(self) -> bool:
@@ -498,26 +490,23 @@ class SimulatedSwarm:
     def _reduce(self, fragment: Fragment, deltas: Mapping[PeerId, WeightedDelta]) -> RoundResult:
         rules = self._rules
         history = self._histories[fragment.id]
-        current = Round(
-            rules=rules.aggregation,
-            codecs=rules.codecs,
-            fragment=fragment,
-            optimizer=self._optimizer,
-            bounds=self._describe_slices() if rules.is_sync else history.clipper,
-            limit=limits.get_limit(rules.limit, rules.stages.first, history.logged),
+        trainers = Trainers(
+            num_joined=len(self._peers),
             allowed=self._allowed,
-            personal=self._personal,
-            num_trainers=len(self._peers),
             slow=self._plan.slow.trainers,
+            guests=self._guests if self._is_judging else None,
+            waiting=pacing.waiting_guests(self._plan, self._guests),
+        )
+        info = RoundInfo(
+            trainers,
+            slices=self._describe_slices() if rules.is_sync else None,
+            limit=limits.get_limit(rules.limit, rules.stages.first, history.logged),
             active_fraction=pacing.active_fraction(
                 self._plan, deltas, self._get_trainers(fragment), self._guests
             ),
-            residual=history.residual,
-            state_SN=history.state_SN,
-            judge=self._judge,
-            guests=self._guests,
+            agreement=expected_agreement(fragment.id, self._agreements),
         )
-        result = reduce_round(current, deltas)
+        result = history.aggregator.reduce(deltas, info)
         if fragment is self._model.layout.fragments[0]:
             for name in deltas.keys() & self._guests.keys():
                 self._guests[name] = result.deltas[name].verdict is Verdict.COUNTS
@@ -532,8 +521,8 @@ class SimulatedSwarm:
         )
         history.logged = replace(history.logged, limit=limit)
         history.updates.appendleft(result.update.packet)
-        history.residual = result.update.residual
-        history.state_SN = result.state_SN
+        if history.aggregator.agreement is not None:
+            self._agreements[fragment.id] = history.aggregator.agreement
         return result
 
     def _describe_slices(self) -> SliceRound:
@@ -542,14 +531,13 @@ class SimulatedSwarm:
         fractions |= dict.fromkeys(self._allowed, 1.0)
         steps = {name: fractions[name] * len(peer.steps) for name, peer in self._peers.items()}
         num_rounds = self._rules.slices.num_rounds
-        progress = (self.num_rounds - 1) / num_rounds
         total_steps = {name: declared[name] for name in self._peers}
         established = [
             name
             for name, peer in self._peers.items()
             if is_established(map(peer.kept.get, range(1, self.num_rounds)))
         ]
-        return SliceRound(steps, progress, self.is_over, total_steps, established, num_rounds)
+        return SliceRound(steps, total_steps, num_rounds, self.is_over, established)
 
     def _apply(self, fragment: Fragment, result: RoundResult) -> None:
         """Adds the update to the global weights and queues the change to each peer's weights.

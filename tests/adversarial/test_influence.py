@@ -1,4 +1,4 @@
-"""No trainer outweighs two others, whatever it sends, and honest trainers keep their weight.
+"""The bounds on members contain false counts and very long deltas, and spare honest trainers.
 
 Shapes: N elements of a fragment.
 """
@@ -12,16 +12,15 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from decentra.config import Manifest, parse_config
-from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment, Slot, build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
-from decentra.deltas.outer.clipping import MAX_INFLUENCE, Clipper, WeightedDelta, compute_magnitude
-from decentra.deltas.outer.optimizers import Mean
-from decentra.deltas.outer.round import Round, reduce_round
+from decentra.deltas.outer.aggregator import Aggregator
+from decentra.deltas.outer.inputs import RoundInfo, Trainers, WeightedDelta
+from decentra.deltas.outer.norms import compute_magnitude
 from decentra.ids import FragmentId, PeerId, expert_module
 from tests.support.attacks import ATTACKS, Attack
-from tests.support.merging import unclipped_update
+from tests.support.merging import aggregator_of, unclipped_update
 
 FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("dense/0")]
 MANIFEST = parse_config(
@@ -30,6 +29,10 @@ MANIFEST = parse_config(
 HONEST = (PeerId("anna"), PeerId("ben"), PeerId("cleo"))
 MALLORY = PeerId("mallory")
 NUM_TOKENS = 1000
+NUM_STEPS = 5
+MAX_WEIGHT = MANIFEST.outer.max_weight
+MAX_LENGTH = 2 * len(HONEST)  # The outlier bound's tolerance.
+DISCOUNTING = MANIFEST.model_copy(update={"format": 13})
 
 
 def noise(seed: int, num_elements: int = FRAGMENT.num_elements) -> Tensor:
@@ -41,7 +44,9 @@ COMMON_N = 0.3 * noise(100)  # gives honest deltas a cosine of 0.08, like real o
 
 def as_delta(values_N: Tensor, *tokens: int, fragment: Fragment = FRAGMENT) -> WeightedDelta:
     packet = encode_packet(fragment, values_N, "fp32")
-    return WeightedDelta(decode_packet(packet, fragment), tokens or (NUM_TOKENS,))
+    return WeightedDelta(
+        decode_packet(packet, fragment), tokens or (NUM_TOKENS,), num_steps=NUM_STEPS
+    )
 
 
 def honest_deltas() -> dict[PeerId, WeightedDelta]:
@@ -49,15 +54,19 @@ def honest_deltas() -> dict[PeerId, WeightedDelta]:
 
 
 def forged_delta(attack: Attack) -> WeightedDelta:
-    return attack.forge(FRAGMENT, as_delta(COMMON_N + noise(9)))
+    return replace(attack.forge(FRAGMENT, as_delta(COMMON_N + noise(9))), num_steps=NUM_STEPS)
 
 
-def update_of(clipper: Clipper, deltas: dict[PeerId, WeightedDelta]) -> Tensor:
+def counted(
+    deltas: dict[PeerId, WeightedDelta], aggregator: Aggregator | None = None, **info: object
+) -> dict[PeerId, WeightedDelta]:
+    aggregator = aggregator or aggregator_of(MANIFEST, FRAGMENT)
+    return aggregator.reduce(deltas, RoundInfo(**info)).deltas
+
+
+def update_of(deltas: dict[PeerId, WeightedDelta], aggregator: Aggregator | None = None) -> Tensor:
     """Returns the decoded update that a reducer makes of these deltas."""
-    clipped = clipper.clip(deltas)
-    update = unclipped_update(
-        FRAGMENT, MANIFEST, clipped.deltas, active_fraction=clipped.step_fraction
-    )
+    update = (aggregator or aggregator_of(MANIFEST, FRAGMENT)).reduce(deltas, RoundInfo()).update
     return decode_packet(update.packet, FRAGMENT).dense()
 
 
@@ -66,59 +75,76 @@ def update_of(clipper: Clipper, deltas: dict[PeerId, WeightedDelta]) -> Tensor:
     scale=st.sampled_from([0.0, 1e-20, 0.5, 1.0, 2.0, 100.0, 1e9]),
     token_factor=st.sampled_from([1, 2, 1 << 28]),
 )
-def test_no_delta_outweighs_two_others(direction: str, scale: float, token_factor: int) -> None:
+def test_weight_and_length_are_bounded(direction: str, scale: float, token_factor: int) -> None:
     forged = forged_delta(Attack(direction, scale, token_factor))
-    deltas = Clipper(FRAGMENT).clip(honest_deltas() | {MALLORY: forged}).deltas
+    deltas = counted(honest_deltas() | {MALLORY: forged})
 
-    influence = {
-        peer: delta.weight(0) * delta.kept(0) * float(delta.delta.dense().norm())
-        for peer, delta in deltas.items()
-    }
-    assert influence[MALLORY] <= 1.05 * MAX_INFLUENCE * min(influence[peer] for peer in HONEST)
-    assert deltas[MALLORY].tokens[0] <= MAX_INFLUENCE * NUM_TOKENS
+    lengths = {peer: each.kept(0) * each.delta.dense().norm() for peer, each in deltas.items()}
+    assert lengths[MALLORY] <= MAX_LENGTH * max(lengths[peer] for peer in HONEST)
+    assert deltas[MALLORY].weight(0) <= deltas[MALLORY].tokens[0] <= MAX_WEIGHT * NUM_TOKENS
     assert not any(deltas[peer].is_clipped for peer in HONEST)
 
 
-@pytest.mark.parametrize("name", ATTACKS)
-def test_the_update_goes_the_honest_way_and_the_attacker_is_named(name: str) -> None:
+@pytest.mark.parametrize("name", [name for name, attack in ATTACKS.items() if attack.scale > 1])
+def test_a_far_longer_delta_hardly_counts_and_its_sender_is_named(name: str) -> None:
     deltas = honest_deltas() | {MALLORY: forged_delta(ATTACKS[name])}
-    update_N = update_of(Clipper(FRAGMENT), deltas)
-
-    assert update_N @ COMMON_N > 0.2 * COMMON_N @ COMMON_N
-    assert compute_magnitude(update_N, FRAGMENT).peak < 2.0  # an honest delta has 1.04
-    assert Clipper(FRAGMENT).clip(deltas).deltas[MALLORY].is_clipped
+    expected_N = update_of(honest_deltas())
+    assert (update_of(deltas) - expected_N).norm() < 0.1 * expected_N.norm()
+    assert counted(deltas)[MALLORY].is_clipped
 
 
 def test_honest_peers_count_by_their_tokens() -> None:
     deltas = honest_deltas()
     deltas[HONEST[0]] = replace(deltas[HONEST[0]], tokens=(3 * NUM_TOKENS // 2,))
-    clipped = Clipper(FRAGMENT).clip(deltas)
-    assert [delta.weight(0) for delta in clipped.deltas.values()] == [1500, 1000, 1000]
-    assert clipped.step_fraction == 1
+    assert [delta.weight(0) for delta in counted(deltas).values()] == [1500, 1000, 1000]
 
 
-def test_a_peer_with_unrelated_data_keeps_its_weight() -> None:
-    deltas = honest_deltas() | {MALLORY: as_delta(noise(9))}
-    assert Clipper(FRAGMENT).clip(deltas).deltas[MALLORY].weight(0) > 0.8 * NUM_TOKENS
+@pytest.mark.parametrize("values_N", [noise(9), 2 * noise(9), -3 * COMMON_N + noise(9).flip(0)])
+def test_a_peer_with_other_data_counts_in_full(values_N: Tensor) -> None:
+    delta = counted(honest_deltas() | {MALLORY: as_delta(values_N)})[MALLORY]
+    assert (delta.weight(0), delta.kept(0)) == (NUM_TOKENS, 1)
 
 
+@pytest.mark.parametrize("run_format", [13, MANIFEST.format])
 @pytest.mark.parametrize("num_tokens", [1, NUM_TOKENS])
-def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers(num_tokens: int) -> None:
-    clipper = Clipper(FRAGMENT)
-    update_of(clipper, honest_deltas())
-    update_N = update_of(clipper, {MALLORY: as_delta(1e4 * noise(9), num_tokens)})
-    assert update_N.norm() < 1.05 * MAX_INFLUENCE * (COMMON_N + noise(0)).norm()
+def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers(
+    num_tokens: int, run_format: int
+) -> None:
+    aggregator = aggregator_of(MANIFEST.model_copy(update={"format": run_format}), FRAGMENT)
+    update_of(honest_deltas(), aggregator)
+    update_N = update_of({MALLORY: as_delta(1e4 * noise(9), num_tokens)}, aggregator)
+    assert update_N.norm() < (COMMON_N + noise(0)).norm()
+
+
+def test_without_step_counts_two_trainers_are_not_compared() -> None:
+    deltas = {HONEST[0]: as_delta(noise(0)), HONEST[1]: as_delta(10 * noise(1))}
+    deltas = {peer: replace(delta, num_steps=0) for peer, delta in deltas.items()}
+    bounded = counted(deltas, aggregator_of(DISCOUNTING, FRAGMENT), trainers=Trainers(num_joined=2))
+    assert [delta.kept(0) for delta in bounded.values()] == [1, 1]
 
 
 def test_a_delta_of_zeros_counts_nothing() -> None:
     deltas = honest_deltas() | {MALLORY: as_delta(0 * COMMON_N)}
-    expected_N = update_of(Clipper(FRAGMENT), honest_deltas())
-    torch.testing.assert_close(update_of(Clipper(FRAGMENT), deltas), expected_N)
+    torch.testing.assert_close(update_of(deltas), update_of(honest_deltas()))
 
 
 def test_the_organiser_can_let_a_fast_peer_count_for_more() -> None:
     deltas = honest_deltas() | {MALLORY: as_delta(COMMON_N + noise(9), 10 * NUM_TOKENS)}
-    assert Clipper(FRAGMENT, max_weight=10).clip(deltas).deltas[MALLORY].weight(0) > 9 * NUM_TOKENS
+    outer = MANIFEST.outer.model_copy(update={"max_weight": 10})
+    aggregator = aggregator_of(MANIFEST.model_copy(update={"outer": outer}), FRAGMENT)
+    assert counted(deltas, aggregator)[MALLORY].weight(0) == 10 * NUM_TOKENS
+
+
+def test_a_fast_peer_cannot_undo_the_others_in_the_rounds_that_they_skip() -> None:
+    aggregator = aggregator_of(MANIFEST, FRAGMENT)
+    fast = {MALLORY: as_delta(noise(9))}
+    for deltas in 2 * [*7 * [fast], honest_deltas() | fast]:
+        counted(deltas, aggregator)
+    assert counted({MALLORY: as_delta(COMMON_N + noise(8))}, aggregator)[MALLORY].kept(0) == 1
+    assert counted({MALLORY: as_delta(noise(8) - COMMON_N)}, aggregator)[MALLORY].kept(0) < 0.2
+    alone = Trainers(present=[MALLORY])
+    undoing = {MALLORY: as_delta(noise(8) - COMMON_N)}
+    assert counted(undoing, aggregator, trainers=alone)[MALLORY].kept(0) == 1
 
 
 @pytest.mark.parametrize("codec", ["int4", "topk512"])
@@ -137,7 +163,7 @@ def test_false_tokens_for_one_expert_of_a_fragment_are_bounded_too() -> None:
         for seed, peer in enumerate(HONEST)
     }
     deltas[MALLORY] = as_delta(noise(9, 4096), 400, 0, 0, 0, fragment=fragment)
-    assert Clipper(fragment).clip(deltas).deltas[MALLORY].weight(0) <= MAX_INFLUENCE * 100
+    assert counted(deltas, aggregator_of(MANIFEST, fragment))[MALLORY].weight(0) <= MAX_WEIGHT * 100
 
 
 @pytest.mark.parametrize("codec", ["fp32", "int2", "topk256"])
@@ -156,63 +182,27 @@ def test_an_update_is_shortened_to_its_limit(codec: str) -> None:
 
 
 def test_a_stale_delta_weighs_less_and_is_not_reported_as_clipped() -> None:
-    clipper = Clipper(FRAGMENT)
+    aggregator = aggregator_of(DISCOUNTING, FRAGMENT)
+    deltas = honest_deltas()
     for senders in (HONEST, HONEST[1:], HONEST[1:], HONEST[1:]):
-        clipper.record_round(senders)
-    ages = clipper.record_round(HONEST)
-    deltas = {peer: replace(delta, age=ages[peer]) for peer, delta in honest_deltas().items()}
-    clipped = clipper.clip(deltas)
-    assert [delta.weight(0) for delta in clipped.deltas.values()] == [250, 1000, 1000]
-    assert not any(delta.is_clipped for delta in clipped.deltas.values())
-    assert clipper.clip({HONEST[0]: deltas[HONEST[0]]}).step_fraction == 1
-
-
-def test_stale_deltas_make_no_room_for_a_very_long_one() -> None:
-    deltas = {peer: replace(delta, age=100) for peer, delta in honest_deltas().items()}
-    update_N = update_of(Clipper(FRAGMENT), deltas | {MALLORY: as_delta(1e4 * noise(9))})
-    assert update_N.norm() < 1.1 * MAX_INFLUENCE * (COMMON_N + noise(0)).norm()
+        counted({peer: deltas[peer] for peer in senders}, aggregator)
+    bounded = counted(deltas, aggregator)
+    assert [delta.weight(0) for delta in bounded.values()] == [250, 1000, 1000]
+    assert not any(delta.is_clipped for delta in bounded.values())
 
 
 def test_a_trainer_that_ignores_its_turn_gains_no_weight_by_fresher_deltas() -> None:
-    clipper = Clipper(FRAGMENT)
+    aggregator = aggregator_of(DISCOUNTING, FRAGMENT)
     deltas = honest_deltas() | {MALLORY: as_delta(COMMON_N + noise(9))}
     for senders in (deltas, [MALLORY], [MALLORY], [MALLORY]):
-        clipper.record_round(senders)
-    discounting = MANIFEST.model_copy(update={"format": 13})
-    current = Round(
-        resolve(discounting).aggregation,
-        resolve(discounting).codecs,
-        FRAGMENT,
-        Mean(),
-        clipper,
-        active_fraction=0.25,
-    )
-    weights = {delta.weight(0) for delta in reduce_round(current, deltas).deltas.values()}
-    assert weights == {NUM_TOKENS / 4}
+        counted({peer: deltas[peer] for peer in senders}, aggregator)
+    bounded = counted(deltas, aggregator, active_fraction=0.25)
+    assert {delta.weight(0) for delta in bounded.values()} == {NUM_TOKENS / 4}
 
 
 def test_a_slow_majority_does_not_get_the_fast_trainers_clipped() -> None:
     slow = {PeerId(f"slow-{n}"): as_delta(0.4 * (COMMON_N + noise(n + 10)), 400) for n in range(9)}
     deltas = honest_deltas() | slow | {MALLORY: as_delta(100 * noise(9))}
-    current = Round(
-        resolve(MANIFEST).aggregation,
-        resolve(MANIFEST).codecs,
-        FRAGMENT,
-        Mean(),
-        Clipper(FRAGMENT),
-        slow={*slow, MALLORY},
-    )
-    counted = reduce_round(current, deltas).deltas
-    assert {(counted[peer].weight(0), counted[peer].kept(0)) for peer in HONEST} == {(1000, 1)}
-    assert counted[MALLORY].kept(0) < 0.02, "claiming to be slow lifts no bound"
-
-
-@pytest.mark.parametrize("token_factor", [1, 1000])
-def test_a_very_long_delta_moves_the_weights_no_further_than_a_somewhat_long_one(
-    token_factor: int,
-) -> None:
-    def update_with(scale: float) -> Tensor:
-        deltas = honest_deltas() | {MALLORY: forged_delta(Attack("own", scale, token_factor))}
-        return update_of(Clipper(FRAGMENT), deltas)
-
-    assert update_with(100).norm() < 1.02 * update_with(2).norm()
+    bounded = counted(deltas, trainers=Trainers(slow={*slow, MALLORY}))
+    assert {(bounded[peer].weight(0), bounded[peer].kept(0)) for peer in HONEST} == {(1000, 1)}
+    assert bounded[MALLORY].kept(0) < 0.02, "claiming to be slow lifts no bound"

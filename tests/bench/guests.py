@@ -135,11 +135,12 @@ GROUPS = {
 
 def make_learners(run: Pretraining, scenario: Scenario, coalition: Coalition) -> dict[str, Learner]:
     def learner(name: str, **setting: Any) -> Learner:
-        return hostile.make_learner(run, name, hostile.PeerSetting(**setting))
+        is_guest = not name.startswith("member")
+        return hostile.make_learner(run, name, hostile.PeerSetting(is_guest=is_guest, **setting))
 
     learners = {}
     for name in (f"member-{index}" for index in range(NUM_MEMBERS)):
-        learners[name] = learner(name, speed=scenario.member_speed, has_personal_invite=True)
+        learners[name] = learner(name, speed=scenario.member_speed)
     for index, speed in enumerate(scenario.honest_speeds):
         learners[f"guest-{index}"] = learner(f"guest-{index}", speed=speed)
     for key in range(scenario.num_keys if scenario.forgery else 0):

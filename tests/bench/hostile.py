@@ -3,8 +3,8 @@
     python -m tests.bench.hostile [--json] [--keep DIR] [--seeds 3] [--only attacks,crowd,...]
 
 The peers are a `SimulatedSwarm`. The model is small, the other settings are the defaults,
-and all peers train all fragments from the first step on. They share one invite, unless a figure
-says otherwise. The model that is scored is the one that `pull` writes: the mean of the last rounds.
+and all peers train all fragments from the first step on. All are members, so nobody is judged.
+The model that is scored is the one that `pull` writes: the mean of the last rounds.
 
 Each figure is a held-out loss over that of a baseline, minus 1, as the mean over the seeds:
     worst_over_honest   The worst attack beside three honest peers, and beside a slow crowd
@@ -15,7 +15,6 @@ Each figure is a held-out loss over that of a baseline, minus 1, as the mean ove
     fast_peer_cost      Four honest peers, one of which makes ten times the steps. The baseline is
                         the same.
     allowed_peer_cost   The same after `decentra allow` for that peer.
-    personal_over_honest  The worst attack beside three honest peers, all with personal invites.
     three_over_honest   Three hostile peers of eight. The baseline is the five honest peers.
     pace_over_honest    The same if the three also claim to be the fastest, and so set the pace.
 """
@@ -70,7 +69,6 @@ FIGURES = {
     "honest": "clipping_cost",
     "fast": "fast_peer_cost",
     "allowed": "allowed_peer_cost",
-    "personal": "personal_over_honest",
     "several": "three_over_honest",
     "colluding": "pace_over_honest",
 }
@@ -84,7 +82,7 @@ class PeerSetting:
     attack: Attack | None = None
     claimed_speedup: float = 1.0
     is_allowed: bool = False
-    has_personal_invite: bool = False
+    is_guest: bool = False
 
 
 @dataclass(frozen=True)
@@ -115,7 +113,7 @@ def make_learner(run: Pretraining, name: str, peer: PeerSetting) -> Learner:
         forge=None if peer.attack is None else peer.attack.forge,
         claimed_speedup=peer.claimed_speedup,
         is_allowed=peer.is_allowed,
-        has_personal_invite=peer.has_personal_invite,
+        is_guest=peer.is_guest,
     )
 
 
@@ -156,10 +154,6 @@ def all_comparisons() -> list[Comparison]:
     for name, attack in ATTACKS.items():
         attacked = RunSetting(3 * honest + (PeerSetting(attack=attack),))
         comparisons.append(Comparison("attacks", name, attacked, RunSetting(3 * honest)))
-        invited = tuple(replace(peer, has_personal_invite=True) for peer in attacked.peers)
-        comparisons.append(
-            Comparison("personal", name, RunSetting(invited), RunSetting(invited[:3]))
-        )
 
     crowds = {
         "six slow": 6 * honest,

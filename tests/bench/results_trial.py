@@ -218,7 +218,7 @@ def run_trial(trial: Trial) -> Result:
         def make_learner(peers: Sequence[str], seed: int) -> Learner:
             learner = experiment.make_learner(peers, seed)
             attack = replace(ATTACK, scale=trial.attack_scale)
-            attacker = replace(learner, forge=attack.forge, has_personal_invite=False)
+            attacker = replace(learner, forge=attack.forge)
             return attacker if ATTACKER in peers else learner
 
         watched = replace(experiment, held_out_loss=held_out_loss, make_learner=make_learner)

@@ -26,7 +26,7 @@ from typing import Any
 import torch
 
 from decentra.deltas.compression.packet import decode_packet, encode_packet
-from decentra.deltas.outer.clipping import compute_magnitude
+from decentra.deltas.outer.norms import compute_magnitude
 from decentra.errors import DecentraError
 from decentra.ids import Digest, FragmentId, PeerId, compute_digest
 from decentra.peer.sending.delta_pusher import OutgoingDelta

@@ -6,12 +6,11 @@ from typing import Any
 import pytest
 import torch
 
-from decentra.config.resolve import MOMENTUM_OPTIMIZERS, STATELESS_OPTIMIZERS, resolve
+from decentra.config.resolve import MOMENTUM_OPTIMIZERS, STATELESS_OPTIMIZERS
 from decentra.deltas.compression.packet import decode_packet, max_packet_bytes
-from decentra.deltas.outer.optimizers import BUILT_IN, make_outer_optimizer
-from decentra.deltas.outer.round import Round, SliceRound
+from decentra.deltas.outer.carry import unpack_carry
+from decentra.deltas.outer.optimizers import BUILT_IN
 from decentra.ids import PeerId
-from decentra.peer.reducing.handover import with_reducer_state
 from decentra.protocol import log
 from decentra.protocol.messages import Role
 from tests.sim.clock import on_virtual_time
@@ -167,13 +166,6 @@ async def test_momentum_and_residual_change_reducers_together() -> None:
 
 @pytest.mark.parametrize("num_bytes", [1, 100, 10_000])
 def test_a_malformed_state_is_ignored(num_bytes: int) -> None:
-    run = small_run(outer=NESTEROV)
-    optimizer = make_outer_optimizer(resolve(run.manifest).aggregation)
-    current = Round(
-        resolve(run.manifest).aggregation,
-        resolve(run.manifest).codecs,
-        run.layout[DENSE],
-        optimizer,
-        SliceRound({}, 0, is_last=False),
-    )
-    assert with_reducer_state(current, bytes(num_bytes)) is current
+    state_SN, residual = unpack_carry(small_run().layout[DENSE], bytes(num_bytes), num_vectors=1)
+    assert not state_SN.any()
+    assert not residual

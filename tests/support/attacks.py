@@ -8,7 +8,7 @@ from torch import Tensor
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.clipping import WeightedDelta
+from decentra.deltas.outer.inputs import WeightedDelta
 
 
 @dataclass(frozen=True)

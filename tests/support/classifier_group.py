@@ -35,7 +35,7 @@ class Group:
     num_rows: Sequence[int]
     mode: Mode = "sync"
     is_clipped: bool = True
-    is_personal: bool = True
+    are_guests: bool = False
     format: int = CURRENT_FORMAT
     attack: Attack | None = None  # of the last peer
     lr_factor: float = 1.0  # of the last peer
@@ -60,7 +60,7 @@ class Group:
             optimizer_class, lr = ADAM if self.uses_adam else SGD
             optimizer = optimizer_class(model.parameters(), lr=factor * lr)
             learner = make_learner(model, optimizer, *draw(*each))
-            learners[f"peer-{index}"] = replace(learner, has_personal_invite=self.is_personal)
+            learners[f"peer-{index}"] = replace(learner, is_guest=self.are_guests)
         if self.attack is not None:
             learners[max(learners)] = replace(learners[max(learners)], forge=self.attack.forge)
 

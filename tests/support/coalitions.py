@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.clipping import WeightedDelta
+from decentra.deltas.outer.inputs import WeightedDelta
 from decentra.ids import DENSE
 from decentra.models.seeding import make_generator
 

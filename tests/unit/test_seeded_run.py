@@ -10,7 +10,6 @@ digests are exact, too:
 
 import json
 import sys
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -69,7 +68,7 @@ def run_seeded(name: str) -> dict[str, Any]:
     learners = {}
     for index, text in enumerate(TEXTS.values()):
         learner = run.learner(SeededWindows(text, manifest.max_length))
-        learners[f"peer-{index}"] = replace(learner, has_personal_invite=False)  # all bounds apply
+        learners[f"peer-{index}"] = learner
     swarm = run.swarm(learners)
     held_out = "".join(text[:200] for text in TEXTS.values())
     held_out_tokens = torch.tensor(list(held_out.encode()))

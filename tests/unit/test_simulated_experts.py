@@ -10,7 +10,7 @@ from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.clipping import WeightedDelta
+from decentra.deltas.outer.inputs import WeightedDelta
 from decentra.ids import DENSE, get_experts
 from decentra.models.moe.experts import named_projections
 from decentra.models.moe.frozen import PackedStack, pack_rows

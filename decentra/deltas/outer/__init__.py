@@ -1,36 +1,44 @@
 """The DiLoCo outer step, which aggregates the deltas of a round into one update.
 
-## Error feedback and state
+One `Aggregator` per fragment computes the updates, and owns all state between rounds. The host,
+trusted peers and `decentra simulate` all use it. A round has four steps:
 
-Compression and clipping errors are fed back. They remain in the live weights and become part of the
-next delta. Asynchronous pretraining with a sparse codec decays them (`codec.error_decay`), because
-the peers would otherwise drift apart (`peer/sending/delta_tracker.py`). The compression error of an
-update is its *residual*, which is added to the next update if `CodecRules.has_residuals`.
-
-One pure function computes a round's update by clipping, applying the outer optimizer and encoding
-(`deltas/outer/round.py`). The reducer and `decentra simulate` both call it. The residual and the
-outer momentum pass from one reducer to the next as a blob (`peer/reducing/handover.py`). Unless
-`AggregationRules.is_reduced_by_peers`, only the host reduces, and it keeps the outer optimizer's
-state on disk (`storage/optimizer_states.py`).
+| step | modules |
+|---|---|
+| bound the members | `bounds`, with `outliers` and `dominance` |
+| judge the guests | `guests`, with `reference` and `guest_rules` |
+| take the outer step | `optimizers`, with `whitening` |
+| encode the update | `encoding` |
 
 ## Defences
 
-No peer with a shared or open invite has more influence than two others together. Two checks enforce
-this:
+Each level of trust has one defence. **Members** are protected against each other's mistakes, and
+are never penalised for having different data. **Guests** are judged against the members, and enter
+the outer step as one delta. Where a run cannot judge its guests, they get the members' bounds.
+`decentra allow` exempts a member from all comparisons with the others (`log.Allowed`).
 
-- The reducer compares each delta's token or step count, norm and direction with those of the other
-  deltas, and reduces its weight (`clipping`).
-- The host rejects an update whose norm exceeds a limit derived from recent updates, so an honest
-  reducer rescales it first (`protocol/limits.py`).
+In an asynchronous run, the host also rejects an update whose norm exceeds a limit derived from
+recent updates, so an honest reducer rescales it first (`protocol/limits.py`).
 
-In both modes, every delta first passes the outlier bound (`deltas/outer/outliers.py`). It is the
-only comparison for a peer with a personal invite, which is not clipped for having different data.
-`decentra allow` exempts a trainer from all comparisons with the others (`log.Allowed`).
+Guests steer nothing: `RunState.is_guest` tells every part of the coordinator whose reports to
+ignore. The log records each verdict, and the tokens that were accepted.
 
-Guests steer nothing. In a run that judges its guests, `RunState.is_guest` tells every part of the
-coordinator whose reports to ignore. The clipper sees only the members' deltas.
-`deltas/outer/guests.py` then judges each guest against them, by the rules in
-`deltas/outer/guest_rules.py`, and the guests enter the outer step as one weighted mean. The judge's
-history is kept only in the host's memory, so the host is the only reducer. The log records each
-verdict, and the tokens that were accepted.
+## Error feedback and state
+
+Compression errors, and what the limit removes, are fed back. They remain in the live weights and
+become part of the next delta. Asynchronous pretraining with a sparse codec decays them
+(`codec.error_decay`), because the peers would otherwise drift apart
+(`peer/sending/delta_tracker.py`). The compression error of an update is its *residual*, which is
+added to the next update if `CodecRules.has_residuals`.
+
+A real run keeps an aggregator's state in three places:
+
+- The residual and the outer momentum (`carry`) pass from reducer to reducer as a blob
+  (`peer/reducing/handover.py`).
+- The state of an optimizer that only the host runs is on its disk (`storage/optimizer_states.py`).
+- What the defences remember (`history`) is in memory, and in a run with guests also on the host's
+  disk (`peer/reducing/aggregators.py`).
+
+Only the host reduces in a run that judges its guests. The log records the members' agreement, which
+is all that a host needs to go on judging after a take-over.
 """

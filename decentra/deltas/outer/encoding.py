@@ -10,9 +10,7 @@ There are two special cases:
 - Without `CodecRules.has_residuals`, the senders of the deltas perform all error feedback (see
   `delta_tracker`).
 
-Terms:
-- part: one MoE expert within a fragment, or the entire fragment if it has no experts.
-- coarse codec: int2 or top-k, whose compression error is too large to discard.
+A *coarse* codec is int2 or top-k, whose compression error is too large to discard.
 
 Shapes: N elements per fragment.
 """
@@ -32,12 +30,8 @@ from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import TOLERANCE, Magnitude
 from decentra.deltas.fragments.tensor_kinds import is_token_table
-from decentra.deltas.outer.clipping import (
-    WeightedDelta,
-    compute_magnitude,
-    magnitude_from_norms,
-    tensor_norms,
-)
+from decentra.deltas.outer.inputs import WeightedDelta
+from decentra.deltas.outer.norms import compute_magnitude, magnitude_from_norms, tensor_norms
 from decentra.ids import BUFFER_MODULES, PeerId
 
 # Used for `nn.Module` buffers, where quantization could make a BatchNorm variance negative.
@@ -56,14 +50,12 @@ class EncodedUpdate:
 
     Attributes:
         packet: The encoded update, which every peer adds to its weights.
-        tokens: The total token count of the aggregated deltas, per fragment part.
         magnitude: The overall RMS and the largest per-tensor RMS of the decoded update.
-        step_fraction: The factor by which clipping scaled the step, or 1 if it was not clipped.
+        step_fraction: The factor by which the limit scaled the step, or 1 if it did not bind.
         residual: The compression error, encoded as a packet, for error feedback.
     """
 
     packet: bytes
-    tokens: tuple[int, ...]
     magnitude: Magnitude
     step_fraction: float = 1.0
     residual: bytes = b""
@@ -76,7 +68,6 @@ def encode_update(
     deltas: Mapping[PeerId, WeightedDelta],
     *,
     residual: bytes = b"",
-    step_fraction: float = 1.0,
     limit: Magnitude | None = None,
     is_last: bool = False,
 ) -> EncodedUpdate:
@@ -88,7 +79,6 @@ def encode_update(
         update_N: The outer step, fp32. This tensor is overwritten.
         deltas: The deltas from which the step was computed.
         residual: The previous update's residual, which is added to the step.
-        step_fraction: The scale factor that clipping applies to the step.
         limit: The maximum magnitude of the decoded update.
         is_last: Whether this is the run's final update. No later update can correct its
             compression error, so a more precise codec is used.
@@ -99,13 +89,11 @@ def encode_update(
     first, *others = deltas.values()
     is_single = not others and bool(first.packet) and torch.equal(update_N, first.delta.dense())
     is_single = is_single and not (is_last and residual)
-    if is_single and step_fraction == 1:
+    if is_single:
         magnitude = compute_magnitude(update_N, fragment)
         if magnitude.ratio_to(limit) <= 1 - TOLERANCE:
-            return EncodedUpdate(first.packet, first.tokens, magnitude, residual=residual)
+            return EncodedUpdate(first.packet, magnitude, residual=residual)
 
-    if step_fraction != 1:
-        update_N.mul_(step_fraction)
     decoded_residual = decode_packet(residual, fragment) if residual and not is_single else None
     if decoded_residual is not None:
         decoded_residual.add_to(update_N, 1.0)
@@ -128,7 +116,6 @@ def encode_update(
         shrink_factor = (1 - 5 * TOLERANCE) / excess
         update_N.mul_(shrink_factor)
         kept_fraction *= shrink_factor
-    step_fraction *= kept_fraction
 
     if codec not in (EXACT_CODEC, FINE_CODEC) and codecs.has_residuals:
         left_out_N = update_N.sub_(decoded.dense())
@@ -139,9 +126,7 @@ def encode_update(
         residual = encode_packet(fragment, left_out_N, FINE_CODEC)
     elif not is_single:
         residual = b""
-    tokens_by_part = zip(*(delta.tokens for delta in deltas.values()), strict=True)
-    tokens = tuple(sum(part_tokens) for part_tokens in tokens_by_part)
-    return EncodedUpdate(packet, tokens, magnitude, step_fraction, residual=residual)
+    return EncodedUpdate(packet, magnitude, kept_fraction, residual=residual)
 
 
 def get_delta_codec(

@@ -7,7 +7,7 @@ entire fragment.
 A run's rules name its optimizer. Optimizers are deterministic. Third-party packages can register
 optimizers as entry points in `ENTRY_POINT_GROUP`; see peers/outer_median for an example.
 
-Shapes: n elements per fragment part (see `Fragment.parts`), S state vectors.
+Shapes: n elements and T tensors per part (see `Fragment.parts`), P peers, S state vectors.
 """
 
 from abc import abstractmethod
@@ -23,9 +23,11 @@ from torch import Tensor
 from decentra.config.parse import parse_config
 from decentra.config.rules import AggregationRules
 from decentra.config.sections import FrozenConfig
+from decentra.deltas.compression.batch import weighted_sum
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.norms import tensor_sizes
 from decentra.deltas.outer.whitening import amplify_weak_directions
 from decentra.errors import ConfigError
 
@@ -42,16 +44,17 @@ class PeerDelta:
     Attributes:
         sent: The delta as the peer sent it.
         weight: The aggregation weight: the peer's fraction of the round's tokens, or of the round's
-            local steps in a sync run. The weights of a round sum to 1. In an async run, clipping
-            reduces the weight, and pretraining also discounts stale deltas.
+            local steps in a sync run. The weights of a round sum to 1. Clipping may reduce the
+            weight, and async pretraining also discounts stale deltas.
         kept: The scale factor that clipping applies to the delta.
-        largest_weight: If this is the mean delta of several guests, the largest weight among them.
+        largest_weights: If this delta stands for all guests of the round, the largest weight that
+            any single peer of the round has in each tensor.
     """
 
     sent: DecodedPacket
     weight: float
     kept: float = 1.0
-    largest_weight: float | None = None
+    largest_weights: Sequence[float] = ()
 
     def values(self) -> Tensor:
         """Returns the clipped delta as a new tensor, fp32 [n]."""
@@ -80,7 +83,8 @@ class OuterOptimizer(FrozenConfig):
         Args:
             part: A fragment, or one expert in a fragment. Use `flatten.slot_views` to view a
                 flat vector as the part's tensors.
-            deltas: The round's deltas. There is at least one.
+            deltas: The round's deltas. There is at least one. In a run that judges its guests, one
+                delta stands for all guests that count, and has their total weight.
             state_Sn: The optimizer state for this part, fp32 and initialized to zero.
                 Implementations update it in place.
         """
@@ -100,8 +104,10 @@ class Mean(OuterOptimizer):
     """
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
-        largest = _largest_weight(deltas)
-        return weighted_mean(part, deltas).mul_(self.lr / max(1.0, self.lr * largest))
+        mean_n = weighted_mean(part, deltas)
+        for span, largest in _largest_weights(part, deltas):
+            mean_n[span].mul_(self.lr / max(1.0, self.lr * largest))
+        return mean_n
 
 
 class WhitenedMean(OuterOptimizer):
@@ -120,9 +126,9 @@ class WhitenedMean(OuterOptimizer):
     lr: float = MAX_WEAK_GAIN
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
-        max_gain = min(self.lr, 1 / _largest_weight(deltas))
+        max_gains = [min(self.lr, 1 / largest) for _, largest in _largest_weights(part, deltas)]
         mean_n = weighted_mean(part, deltas).mul_(min(self.lr, 1.0))
-        return _whiten(part, mean_n, max_gain)
+        return _whiten(part, mean_n, max_gains)
 
     def for_last_round(self) -> OuterOptimizer:
         """Returns the plain mean, since no later round would correct an overshoot."""
@@ -162,7 +168,7 @@ class WhitenedSum(AdaptiveSum):
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
         step_n = super().step(part, deltas, state_Sn)
-        return _whiten(part, step_n, max_gain=min(MAX_WEAK_GAIN, len(deltas)))
+        return _whiten(part, step_n, [min(MAX_WEAK_GAIN, len(deltas))] * len(part.slots))
 
 
 class Nesterov(OuterOptimizer):
@@ -207,11 +213,13 @@ class AdaptiveNesterov(OuterOptimizer):
     momentum: float = Field(0.7, ge=0, lt=1)
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
-        gain = _largest_weight(deltas) ** -GAIN_EXPONENT
-        beta = min(self.momentum, 1 - 1 / gain)
         mean_n = weighted_mean(part, deltas)
-        carry_n = state_Sn[0].add_(mean_n).mul_(beta)
-        return mean_n.add_(carry_n).mul_(min(self.lr, (1 - beta) * gain))
+        for span, largest in _largest_weights(part, deltas):
+            gain = largest**-GAIN_EXPONENT
+            beta = min(self.momentum, 1 - 1 / gain)
+            carry = state_Sn[0, span].add_(mean_n[span]).mul_(beta)
+            mean_n[span].add_(carry).mul_(min(self.lr, (1 - beta) * gain))
+        return mean_n
 
 
 BUILT_IN: dict[str, type[OuterOptimizer]] = {
@@ -225,20 +233,23 @@ BUILT_IN: dict[str, type[OuterOptimizer]] = {
 
 
 def weighted_mean(part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
-    """Returns the weighted mean of the clipped deltas, fp32 [n], decoding one delta at a time."""
-    mean_n = torch.zeros(part.num_elements)
-    for delta in deltas:
-        delta.sent.add_to(mean_n, delta.weight * delta.kept)
-    return mean_n
+    """Returns the weighted mean of the clipped deltas, fp32 [n]."""
+    weights_P = torch.tensor([delta.weight * delta.kept for delta in deltas], dtype=torch.float64)
+    weights_PT = weights_P[:, None].expand(-1, len(part.slots))
+    return weighted_sum([delta.sent for delta in deltas], weights_PT, tensor_sizes(part))
 
 
-def _largest_weight(deltas: Sequence[PeerDelta]) -> float:
-    return max(delta.largest_weight or delta.weight for delta in deltas)
+def _largest_weights(part: Fragment, deltas: Sequence[PeerDelta]) -> list[tuple[slice, float]]:
+    """Returns the span of each tensor, with the largest weight that a single peer has in it."""
+    largest = next((delta.largest_weights for delta in deltas if delta.largest_weights), None)
+    largest = largest or [max(delta.weight for delta in deltas)] * len(part.slots)
+    spans = [slice(slot.offset, slot.offset + slot.size) for slot in part.slots]
+    return list(zip(spans, largest, strict=True))
 
 
-def _whiten(part: Fragment, step_n: Tensor, max_gain: float) -> Tensor:
-    if max_gain > 1:
-        for _, values in slot_views(step_n, part):
+def _whiten(part: Fragment, step_n: Tensor, max_gains: Sequence[float]) -> Tensor:
+    for (_, values), max_gain in zip(slot_views(step_n, part), max_gains, strict=True):
+        if max_gain > 1:
             amplify_weak_directions(values, max_gain)
     return step_n
 

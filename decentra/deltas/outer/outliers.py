@@ -1,6 +1,6 @@
 """Bounds a delta that is far longer than the other peers', as after a mistyped learning rate.
 
-The rule is the same in both modes, for every invite, and for any number of peers. A delta's *usual
+The rule is the same in both modes, and for any number of peers. A delta's *usual
 norm* is the median norm of the other peers' deltas, adjusted to its number of local steps. With k
 other peers, its *limit* is the larger of:
 
@@ -37,6 +37,8 @@ from torch import Tensor
 
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.history import History, by_peer, with_prefix
+from decentra.deltas.outer.norms import TINY
 from decentra.ids import BUFFER_MODULES, PeerId
 
 # The delta norm grows as steps**0.75, between a random walk (0.5) and a straight line (1).
@@ -57,11 +59,10 @@ NOTABLE_FRACTION = 0.6
 MIRROR_RESEMBLANCES = (0.6, 0.8)
 MIN_CORRELATION = 0.02  # smaller correlations between deltas are treated as noise
 MIN_MIRROR_DELTAS = 3  # two deltas that mirror each other have no majority
-TINY = 1e-30
 
 
 @dataclass(frozen=True)
-class _Size:
+class DeltaSize:
     """The norm of each tensor of a delta, float64 [T], and the delta's number of local steps."""
 
     norms_T: Tensor
@@ -69,18 +70,20 @@ class _Size:
 
     @cached_property
     def norm(self) -> float:
+        """The norm of the whole delta."""
         return float(self.norms_T.norm())
 
     @property
     def norm_per_step(self) -> float:
-        return self.norm / _growth(self.num_steps)
+        """The norm that the delta would have after one step."""
+        return self.norm / growth(self.num_steps)
 
 
 @dataclass
 class OutlierBound:
     """Compares the deltas of one part with each other, and with those of earlier rounds.
 
-    The earlier rounds matter in an asynchronous run, where a round may have a single delta.
+    The earlier rounds matter if a round has a single delta with steps.
 
     Attributes:
         part: A fragment, or one expert in a fragment.
@@ -91,7 +94,7 @@ class OutlierBound:
     established: set[PeerId] = field(default_factory=set)
     _num_passed_rounds: dict[PeerId, int] = field(default_factory=dict)
     # The latest delta of each trainer, ordered from oldest to newest.
-    _sizes: dict[PeerId, _Size] = field(default_factory=dict)
+    _sizes: dict[PeerId, DeltaSize] = field(default_factory=dict)
 
     def retain_only(self, trainers: Collection[PeerId]) -> None:
         """Forgets the other peers, unless the last trainer would then have no reference."""
@@ -100,10 +103,29 @@ class OutlierBound:
                 del self._sizes[peer]
                 self._num_passed_rounds.pop(peer, None)
 
+    def state_dict(self) -> History:
+        """Returns what the bound remembers."""
+        rows = {}
+        for peer, size in self._sizes.items():
+            counts = [
+                size.num_steps,
+                self._num_passed_rounds.get(peer, 0),
+                peer in self.established,
+            ]
+            rows[peer] = torch.cat([torch.tensor(counts, dtype=torch.float64), size.norms_T])
+        return with_prefix("sizes", rows)
+
+    def load_state_dict(self, history: History) -> None:
+        """Restores the result of `state_dict`."""
+        rows = by_peer("sizes", history)
+        self._sizes = {peer: DeltaSize(row[3:], float(row[0])) for peer, row in rows.items()}
+        self._num_passed_rounds = {peer: int(row[1]) for peer, row in rows.items()}
+        self.established = {peer for peer, row in rows.items() if row[2]}
+
     def scales(
         self,
         deltas: Mapping[PeerId, DecodedPacket],
-        steps: Mapping[PeerId, float],
+        sizes: Mapping[PeerId, DeltaSize],
         plausible_step: float | None = None,
         *,
         has_other_peers: bool = False,
@@ -112,15 +134,13 @@ class OutlierBound:
 
         Args:
             deltas: The part's deltas, keyed by sender.
-            steps: The number of local steps in each delta. A delta without steps is the compression
-                error of earlier ones. It is bounded, but is no reference for the others.
+            sizes: Their norms and steps. A delta without steps is the compression error of earlier
+                ones. It is bounded, but is no reference for the others.
             plausible_step: The RMS by which a healthy optimizer step may change the weights. By
                 default, it is estimated from the width of the part's layers.
             has_other_peers: Whether the run has other trainers. If none has sent this part, a delta
                 is then bounded as if theirs were tiny.
         """
-        tensor_sizes = [slot.size for slot in self.part.slots]
-        sizes = {peer: _Size(deltas[peer].norms(tensor_sizes), steps[peer]) for peer in deltas}
         sizes = {peer: size for peer, size in sizes.items() if size.norm > TINY}
         for peer, size in sizes.items():
             if size.num_steps:
@@ -134,7 +154,7 @@ class OutlierBound:
             others = [other for other in ranked if other != peer]
             if not others:
                 if has_other_peers:
-                    idle = _Size(torch.full_like(size.norms_T, TINY), size.num_steps)
+                    idle = DeltaSize(torch.full_like(size.norms_T, TINY), size.num_steps)
                     scales[peer] = self._scale(size, idle, 1, plausible_step)
                 continue
             usual = _at_steps(self._sizes[others[len(others) // 2]], size.num_steps)
@@ -166,12 +186,12 @@ class OutlierBound:
             self.established.add(peer)
 
     def _scale(
-        self, size: _Size, usual: _Size, num_others: int, plausible_step: float | None
+        self, size: DeltaSize, usual: DeltaSize, num_others: int, plausible_step: float | None
     ) -> float:
         """Returns the factor that brings a delta, and each of its tensors, within the limit."""
         part = self.part
         tolerance = max(MIN_TOLERANCE, 2 * num_others)
-        plausible_rms = (plausible_step or _estimate_step(part)) * _growth(usual.num_steps)
+        plausible_rms = (plausible_step or _estimate_step(part)) * growth(usual.num_steps)
         if part.module in BUFFER_MODULES:
             tolerance *= TENSOR_TOLERANCE
             plausible_rms = PLAUSIBLE_BUFFER_CHANGE
@@ -181,11 +201,15 @@ class OutlierBound:
         limit = max(relative_limit, benefit * plausible_norm)
 
         # A sparse codec can zero out whole tensors, so each may have its even share of the limit.
-        fractions_T = torch.tensor([max(1, slot.size) / part.num_elements for slot in part.slots])
-        limits_T = TENSOR_TOLERANCE * (tolerance * usual.norms_T).maximum(
-            limit * fractions_T.sqrt()
-        )
-        return 1 / max(1.0, size.norm / limit, float((size.norms_T / limits_T).max()))
+        limits_T = (tolerance * usual.norms_T).maximum(limit * self._even_shares_T)
+        longest_tensor = float((size.norms_T / limits_T).max()) / TENSOR_TOLERANCE
+        return 1 / max(1.0, size.norm / limit, longest_tensor)
+
+    @cached_property
+    def _even_shares_T(self) -> Tensor:
+        """Each tensor's norm in a unit vector whose elements are all equal."""
+        sizes_T = torch.tensor([max(1, slot.size) for slot in self.part.slots])
+        return (sizes_T / self.part.num_elements).sqrt()
 
 
 def is_established(merged_fractions: Iterable[float | None]) -> bool:
@@ -202,14 +226,15 @@ def is_established(merged_fractions: Iterable[float | None]) -> bool:
     )
 
 
-def _growth(num_steps: float) -> float:
+def growth(num_steps: float) -> float:
+    """Returns the norm of a delta with so many local steps, relative to that of one step."""
     return math.pow(max(1, num_steps), STEPS_EXPONENT)
 
 
-def _at_steps(size: _Size, num_steps: float) -> _Size:
+def _at_steps(size: DeltaSize, num_steps: float) -> DeltaSize:
     """Extrapolates a delta to more steps. A shorter delta may still carry compression errors."""
     num_steps = max(num_steps, size.num_steps)
-    return _Size(size.norms_T * (_growth(num_steps) / _growth(size.num_steps)), num_steps)
+    return DeltaSize(size.norms_T * (growth(num_steps) / growth(size.num_steps)), num_steps)
 
 
 def _estimate_step(part: Fragment) -> float:

@@ -15,8 +15,7 @@ from collections.abc import Collection, Sequence
 
 from decentra.config.rules import PacingRules
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.clipping import MIN_VOTERS, Clipper
-from decentra.deltas.outer.guests import GuestJudge
+from decentra.deltas.outer.bounds import MIN_VOTERS
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.network.session import ServiceSession
@@ -151,10 +150,8 @@ class AsyncDeltaQueues(DeltaQueues):
         super().__init__(session, deps)
         self._pacing = self._view.state.rules.pacing
         self._aggregation = self._view.state.rules.aggregation
-        self._judge = GuestJudge(self._aggregation.max_weight)
         self._small_delta_at = -math.inf  # when the newest small delta arrived
         self._ready_since = math.inf  # since when fragments have been ready, but held back
-        self._clippers: dict[FragmentId, Clipper] = {}
         self._queues: dict[FragmentId, DeltaQueue] = {}
 
     def get_queue(self, fragment: FragmentId) -> DeltaQueue:
@@ -234,23 +231,12 @@ class AsyncDeltaQueues(DeltaQueues):
         deltas = self.get_queue(fragment.id).select(self._awaited_trainers(fragment.id), now)
 
         trainers = view.trainers(fragment.id)
-        new_clipper = Clipper(fragment, self._aggregation.max_weight)
-        clipper = self._clippers.pop(fragment.id, new_clipper)
-        # While the run is stopping, keep the delta history of departed peers. The clipper needs it
-        # as a reference for the last deltas of the remaining peers.
         guests = view.state.guests_among({*trainers, *deltas})
-        if not view.state.is_stopping:
-            clipper.retain_only({*trainers, *deltas})
-            self._judge.retain_only(fragment.id, guests)
         active_fraction = pacing.active_fraction(view.plan, deltas, trainers, guests)
-        judge = self._judge if view.state.judges_guests else None
-        return RoundDeltas(deltas, clipper, active_fraction, judge, guests.keys())
+        return RoundDeltas(deltas, active_fraction=active_fraction)
 
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
-        fragment = job.round.fragment.id
-        assert isinstance(job.round.bounds, Clipper)
-        self._clippers[fragment] = job.round.bounds
-        waiting = self.get_queue(fragment).deltas
+        waiting = self.get_queue(job.aggregator.fragment.id).deltas
         for sender in damaged:
             if waiting.get(sender) is job.deltas[sender]:
                 del waiting[sender]

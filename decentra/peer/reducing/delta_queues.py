@@ -7,13 +7,11 @@ run log can make buffered deltas obsolete.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.clipping import Clipper
-from decentra.deltas.outer.guests import GuestJudge
-from decentra.deltas.outer.round import SliceRound
+from decentra.deltas.outer.inputs import SliceRound
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.network.session import ServiceSession
@@ -29,18 +27,14 @@ class RoundDeltas:
 
     Attributes:
         deltas: The deltas, by sender.
-        bounds: The context for clipping the deltas.
+        slices: The step counts of a synchronous round.
         active_fraction: The fraction of trainers scheduled for this round, which is below 1 with
             partial participation.
-        judge: The judge, if the run judges its guests.
-        guests: The senders that it judges.
     """
 
     deltas: Mapping[PeerId, ReceivedDelta]
-    bounds: SliceRound | Clipper
+    slices: SliceRound | None = None
     active_fraction: float = 1.0
-    judge: GuestJudge | None = None
-    guests: Collection[PeerId] = ()
 
 
 class DeltaQueues(ABC):
@@ -78,7 +72,7 @@ class DeltaQueues(ABC):
 
     @abstractmethod
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
-        """Restores the clipping state after a merge, and drops the deltas of `damaged` senders."""
+        """Drops the deltas of the `damaged` senders of a merge."""
 
     @abstractmethod
     def on_log_change(self, now: float) -> None:

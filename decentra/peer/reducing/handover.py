@@ -1,32 +1,19 @@
-"""Passes a fragment's reducer state from one round to the next, and from one reducer to another.
+"""Passes a fragment's carry from one round to the next, and from one reducer to another.
 
-The *reducer state* is what a merge leaves for the next one: the state of the outer optimizer and
-the residual. Both are in one blob, whose digest the log records as `Update.residual`. The blob
-stays with its reducer, and travels only when the fragment gets a new reducer. A rollback clears the
-digest, so nothing from a reverted round is ever applied.
+The *carry* is the blob with the outer momentum and the residual that a merge leaves for the next
+one (`deltas.outer.carry`). The log records its digest as `Update.residual`. The blob stays with its
+reducer, and travels only when the fragment gets a new reducer. A rollback clears the digest, so
+nothing from a reverted round is ever applied.
 
-The blob is a sequence of int8 packets: one for each state vector, followed by the residual if there
-is one. A state of zeros without a residual has no blob. Optimizers that only the host runs keep
-their state in `storage.optimizer_states` instead, and have no vectors here.
-
-Terms:
-    residual: The compression error of an update, which is added to the next (error feedback).
-    pinned blob: A blob that is exempt from garbage collection.
-
-Shapes: N elements per fragment, S state vectors of the outer optimizer.
+A *pinned* blob is exempt from garbage collection.
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 
-import torch
-
-from decentra.deltas.compression.packet import decode_packet, encode_packet, max_packet_bytes
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.encoding import FINE_CODEC
+from decentra.deltas.outer.carry import max_carry_bytes
 from decentra.deltas.outer.optimizers import num_transferred_vectors
-from decentra.deltas.outer.round import Round, RoundResult
-from decentra.errors import DecentraError, RejectedPayload
+from decentra.errors import DecentraError
 from decentra.ids import Digest
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.network.links import Links
@@ -38,39 +25,8 @@ from decentra.protocol.requests import GetBlob
 from decentra.storage.files import BlobStore
 
 
-def pack_reducer_state(current: Round, result: RoundResult) -> bytes:
-    """Returns the blob for the next round, or empty bytes if there is nothing to pass on."""
-    state_SN = result.state_SN[: num_transferred_vectors(current.rules)]
-    if not (result.update.residual or state_SN.any()):
-        return b""
-    packets = [encode_packet(current.fragment, state_N, FINE_CODEC) for state_N in state_SN]
-    return b"".join([*packets, result.update.residual])
-
-
-def with_reducer_state(current: Round, blob: bytes) -> Round:
-    """Returns the round with the contents of the previous round's blob.
-
-    A malformed blob is ignored, because it would otherwise block the fragment until a rollback.
-    """
-    if not blob:
-        return current
-    fragment = current.fragment
-    packet_bytes = max_packet_bytes(fragment, FINE_CODEC)
-    state_bytes = num_transferred_vectors(current.rules) * packet_bytes
-    packets = [blob[start : start + packet_bytes] for start in range(0, state_bytes, packet_bytes)]
-    residual = blob[state_bytes:]
-    try:
-        vectors = [decode_packet(packet, fragment).dense() for packet in packets]
-        if residual:
-            decode_packet(residual, fragment)
-    except RejectedPayload:
-        return current
-    state_SN = torch.stack(vectors) if vectors else current.state_SN
-    return replace(current, residual=residual, state_SN=state_SN)
-
-
 class Handover:
-    """Fetches the reducer states that this peer needs, and keeps those that others may need."""
+    """Fetches the carries that this peer needs, and keeps those that others may need."""
 
     def __init__(self, view: RunView, links: Links, deps: Dependencies) -> None:
         self._view = view
@@ -97,11 +53,10 @@ class Handover:
         is_source = (
             state.reducer != view.local_peer and view.peer(state.reducer).is_live and not is_avoided
         )
-        num_packets = num_transferred_vectors(rules.aggregation) + 1
         try:
             return await self._links.downloader.download(
                 GetBlob(state.residual),
-                num_packets * max_packet_bytes(fragment, FINE_CODEC),
+                max_carry_bytes(fragment, num_transferred_vectors(rules.aggregation)),
                 [state.reducer] if is_source else [],
             )
         except DecentraError as error:

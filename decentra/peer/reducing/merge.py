@@ -1,8 +1,6 @@
 """Decodes a round's deltas, merges them into an update and stores it, in a worker thread.
 
-Terms:
-    residual: The compression error of an update, which is added to the next update.
-    reducer state: The residual and the outer optimizer's state, as one blob. See `handover`.
+The *carry* is the blob with the outer momentum and the residual that a merge leaves for the next.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,13 +13,10 @@ import torch
 
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.clipping import (
-    WeightedDelta,
-)
-from decentra.deltas.outer.round import Round, reduce_round
+from decentra.deltas.outer.aggregator import Aggregator, AggregatorState
+from decentra.deltas.outer.inputs import RoundInfo, WeightedDelta
 from decentra.errors import RejectedPayload
 from decentra.ids import DENSE, Digest, PeerId, compute_digest
-from decentra.peer.reducing.handover import pack_reducer_state, with_reducer_state
 from decentra.protocol.messages import NO_DIGEST, IncludedDelta, UpdateReport
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.validation import MAX_DELTA_TOKENS
@@ -47,19 +42,20 @@ class MergeJob:
     """The inputs of one merge.
 
     Attributes:
-        round: The inputs of the outer step, apart from the deltas and the reducer state. If it
-            contains a `Clipper`, the job has exclusive access to the clipper and modifies it.
+        aggregator: The fragment's aggregator, to which the job has exclusive access.
+        state: The carry and the optimizer's state that belong to the last committed update.
+        info: The round's other inputs.
         start: The number of the run log entry that last updated the fragment.
         reducer: This peer's id.
         deltas: The deltas to merge, by sender.
-        reducer_state: The blob that the fragment's previous merge left, if any.
     """
 
-    round: Round
+    aggregator: Aggregator
+    state: AggregatorState
+    info: RoundInfo
     start: int
     reducer: PeerId
     deltas: Mapping[PeerId, ReceivedDelta]
-    reducer_state: bytes = b""
 
 
 @dataclass(frozen=True)
@@ -73,7 +69,7 @@ class MergeResult:
         optimizer_state: The digest of the outer optimizer's state after the update, if the
             optimizer has state and only the host runs it.
         duplicates: Two senders whose deltas are identical and nonzero, or empty if there are none.
-        unstored_state: The reducer state, if it stays in memory instead of being written.
+        unstored_state: The carry, if it stays in memory instead of being written.
     """
 
     damaged: Sequence[PeerId]
@@ -107,8 +103,9 @@ def merge_all(
 
 
 def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
-    fragment = job.round.fragment
-    min_tokens = job.round.codecs.min_tokens
+    aggregator = job.aggregator
+    fragment = aggregator.fragment
+    min_tokens = aggregator.codecs.min_tokens
     deltas = {}
     damaged = []
     for peer, received in job.deltas.items():
@@ -118,11 +115,16 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
             damaged.append(peer)
     if min_tokens == 0:  # an empty delta stands in for a damaged one, so that the round completes
         deltas |= {peer: _empty_delta(fragment) for peer in damaged}
-    members = {peer: delta for peer, delta in deltas.items() if peer not in job.round.guests}
+    guests = job.info.trainers.guests or ()
+    members = {peer: delta for peer, delta in deltas.items() if peer not in guests}
     if not members:
         return MergeResult(damaged)
 
-    result = reduce_round(with_reducer_state(job.round, job.reducer_state), deltas)
+    # The update may never be committed, so the log decides from which state the next round starts.
+    aggregator.load_state_dict(job.state)
+    result = aggregator.reduce(deltas, job.info)
+    new_state = aggregator.state_dict(with_history=False)
+    aggregator.load_state_dict({"carry": b"", "optimizer": None})  # releases the memory
     included = []
     for peer, delta in result.deltas.items():
         header = job.deltas[peer].header
@@ -138,11 +140,11 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
             )
         )
     update = result.update
-    reducer_state = pack_reducer_state(job.round, result)
+    carry = new_state["carry"]
     # Writing the state costs several times the update in every round. Momentum builds up again
     # after a crash, and a run with error decay discards as much as a residual in every round.
-    must_survive = update.residual and not job.round.codecs.error_decay
-    unstored = b"" if must_survive else reducer_state
+    must_survive = update.residual and not aggregator.codecs.error_decay
+    unstored = b"" if must_survive else carry
     report = UpdateReport(
         fragment=fragment.id,
         start=job.start,
@@ -150,17 +152,24 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
         update=_store(blobs, update.packet),
         num_bytes=len(update.packet),
         included=tuple(included),
-        tokens=update.tokens,
-        residual=compute_digest(unstored) if unstored else _store(blobs, reducer_state),
+        tokens=result.tokens,
+        residual=compute_digest(unstored) if unstored else _store(blobs, carry),
         step_fraction=update.step_fraction,
+        agreement=_logged_agreement(aggregator),
     )
-    state = NO_DIGEST
-    if not job.round.rules.is_reduced_by_peers:
-        state = _store(blobs, result.state_SN.numpy().tobytes())
+    state_SN = new_state["optimizer"]
+    state = NO_DIGEST if state_SN is None else _store(blobs, state_SN.numpy().tobytes())
     # Check only dense fragments. Deltas of unused experts (from weight decay) and of buffers can
     # legitimately be identical across peers.
     duplicates = _find_duplicates(members) if fragment.module == DENSE else ()
     return MergeResult(damaged, report, update.packet, state, duplicates, unstored)
+
+
+def _logged_agreement(aggregator: Aggregator) -> float | None:
+    """Returns the members' agreement in three significant digits, which keeps the log small."""
+    if aggregator.agreement is None:
+        return None
+    return float(f"{min(max(aggregator.agreement, 0.0), 1.0):.3g}")
 
 
 def _find_duplicates(deltas: Mapping[PeerId, WeightedDelta]) -> Sequence[PeerId]:

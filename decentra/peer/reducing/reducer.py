@@ -4,31 +4,30 @@ Incoming deltas are queued in `DeltaQueues`, and `merge` computes the updates. T
 each update before it is committed to the log.
 
 Terms:
-    reducer state: What a merge leaves for the next one, such as momentum. See `handover`.
+    carry: What a merge leaves for the next one, such as momentum. See `handover`.
     pinned blob: A blob that is exempt from garbage collection.
 """
 
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
 
 from torch import Tensor
 
-from decentra.config.rules import AggregationRules, CodecRules
-from decentra.deltas.outer.optimizers import OuterOptimizer, make_outer_optimizer
-from decentra.deltas.outer.round import Round
-from decentra.ids import FragmentId, PeerId, short
+from decentra.deltas.outer.aggregator import AggregatorState
+from decentra.deltas.outer.inputs import RoundInfo, Trainers
+from decentra.ids import FragmentId, short
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.network.links import Links
-from decentra.peer.reducing.delta_queues import DeltaQueues
+from decentra.peer.reducing.aggregators import Aggregators
+from decentra.peer.reducing.delta_queues import DeltaQueues, RoundDeltas
 from decentra.peer.reducing.handover import Handover
 from decentra.peer.reducing.merge import MergeJob, MergeResult, merge_all
 from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.tasks import Signal, loop_time
 from decentra.peer.view import RunView
 from decentra.peer.weights.replica import Replica
-from decentra.protocol import limits, validation
+from decentra.protocol import limits, pacing, validation
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import UpdateReport
 from decentra.protocol.requests import PutUpdates
@@ -55,8 +54,6 @@ class Reducer:
     def __init__(
         self,
         *,
-        rules: AggregationRules,
-        codecs: CodecRules,
         view: RunView,
         replica: Replica,
         delta_queues: DeltaQueues,
@@ -65,8 +62,6 @@ class Reducer:
         deps: Dependencies,
     ) -> None:
         self.wakeup = Signal(replica.changed, delta_queues.changed)
-        self._rules = rules
-        self._codecs = codecs
         self._view = view
         self._replica = replica
         self._delta_queues = delta_queues
@@ -74,6 +69,7 @@ class Reducer:
         self._links = links
         self._deps = deps
         self._proposals: dict[FragmentId, _Proposal] = {}
+        self._aggregators = Aggregators(view, deps)
         self._handover = Handover(view, links, deps)
         self._has_pinned_states = False
         self._has_warned_duplicates = False
@@ -112,8 +108,9 @@ class Reducer:
             await self._deps.compute(self._deps.blobs.sweep, frozenset(used))
 
     async def close(self) -> None:
-        """Saves the reducer states that are only in memory."""
+        """Saves the carries and the histories that are only in memory."""
         await self._handover.save()
+        await self._aggregators.close()
 
     async def _merge_next_batch(self) -> bool:
         due_fragments = await self._delta_queues.due(self._unmerged_fragments(), loop_time())
@@ -121,16 +118,22 @@ class Reducer:
         if not batch:
             return False
         starts = [self._view.state.fragment_states[fragment] for fragment in batch]
-        layout = self._replica.weights.layout
-        blobs = [await self._handover.fetch(start, layout[start.fragment]) for start in starts]
-        states = [await self._load_optimizer_state(start) for start in starts]
+        states = [await self._load_state(start) for start in starts]
         jobs = []
-        for start, blob, state_SN in zip(starts, blobs, states, strict=True):
-            if start == self._view.state.fragment_states[start.fragment]:
-                jobs.append(await self._make_job(start.fragment, blob, state_SN))
-        results = await self._merge(jobs)
+        try:
+            for start, state in zip(starts, states, strict=True):
+                if start == self._view.state.fragment_states[start.fragment]:
+                    jobs.append(await self._make_job(start, state))
+            deps = self._deps
+            results = await deps.compute(merge_all, jobs, deps.blobs, deps.num_threads)
+        finally:
+            for job in jobs:
+                self._aggregators.give_back(job.aggregator)
+        for job, result in zip(jobs, results, strict=True):
+            self._delta_queues.end_merge(job, result.damaged)
         self._warn_duplicates(results)
         await self._propose(results)
+        await self._aggregators.save_if_due(batch)
         return True
 
     def _warn_duplicates(self, results: Sequence[MergeResult]) -> None:
@@ -144,11 +147,6 @@ class Reducer:
                 "the same data and seed, call torch.manual_seed(swarm.seed) inside the with block"
             )
             self._deps.events.emit("identical-deltas", reason=reason)
-
-    @cached_property
-    def _optimizer(self) -> OuterOptimizer:
-        """The outer optimizer. It is loaded lazily, so only reducers need to have it installed."""
-        return make_outer_optimizer(self._rules)
 
     # ------------------------------------------------------------ Scheduling
 
@@ -189,7 +187,16 @@ class Reducer:
     @property
     def _num_host_vectors(self) -> int:
         """The number of state vectors of an outer optimizer that only the host runs."""
-        return 0 if self._rules.is_reduced_by_peers else self._optimizer.num_state_vectors
+        if self._view.state.rules.aggregation.is_reduced_by_peers:
+            return 0
+        return self._aggregators.optimizer.num_state_vectors
+
+    async def _load_state(self, start: FragmentState) -> AggregatorState:
+        """Prepares a fragment's aggregator, and returns the state after its last update."""
+        fragment = self._replica.weights.layout[start.fragment]
+        await self._aggregators.load(fragment)
+        carry = await self._handover.fetch(start, fragment)
+        return {"carry": carry, "optimizer": await self._load_optimizer_state(start)}
 
     async def _load_optimizer_state(self, state: FragmentState) -> Tensor | None:
         num_vectors = self._num_host_vectors
@@ -205,7 +212,7 @@ class Reducer:
         return state_SN
 
     async def _pin_states(self) -> None:
-        """Pins the reducer states that are still needed, and once the host's optimizer states."""
+        """Pins the carries that are still needed, and once the host's optimizer states."""
         if self._view.is_host and self._num_host_vectors and not self._has_pinned_states:
             fragments = tuple(self._view.state.rules.weights.initial)
             await self._deps.compute(self._checker.optimizer_states.pin, fragments)
@@ -214,43 +221,34 @@ class Reducer:
 
     # ------------------------------------------------------------ Merging
 
-    async def _make_job(
-        self, fragment: FragmentId, reducer_state: bytes, state_SN: Tensor | None
-    ) -> MergeJob:
+    async def _make_job(self, start: FragmentState, state: AggregatorState) -> MergeJob:
         view = self._view
-        fragment_state = view.state.fragment_states[fragment]
-        layout = self._replica.weights.layout[fragment]
-        selected = await self._delta_queues.select(layout, loop_time())
-        current = Round(
-            rules=self._rules,
-            codecs=self._codecs,
-            fragment=layout,
-            optimizer=self._optimizer,
-            bounds=selected.bounds,
-            limit=limits.get_limit(view.state.rules.limit, view.state.stage.spec, fragment_state),
-            allowed=view.state.allowed_peers(),
-            personal=view.state.personal_peers(),
-            num_trainers=view.state.count_trainers(),
-            slow=view.plan.slow.trainers,
-            active_fraction=selected.active_fraction,
-            state_SN=state_SN,
-            judge=selected.judge,
-            guests=selected.guests,
+        fragment = self._replica.weights.layout[start.fragment]
+        selected = await self._delta_queues.select(fragment, loop_time())
+        info = RoundInfo(
+            self._describe_trainers(fragment.id, selected),
+            selected.slices,
+            limits.get_limit(view.state.rules.limit, view.state.stage.spec, start),
+            selected.active_fraction,
+            self._aggregators.expected_agreement(fragment.id),
         )
-        return MergeJob(
-            current, fragment_state.entry, view.local_peer, selected.deltas, reducer_state
-        )
+        aggregator = self._aggregators.borrow(fragment.id)
+        return MergeJob(aggregator, state, info, start.entry, view.local_peer, selected.deltas)
 
-    async def _merge(self, jobs: Sequence[MergeJob]) -> list[MergeResult]:
-        deps = self._deps
-        damaged: list[Sequence[PeerId]] = [()] * len(jobs)
-        try:
-            results = await deps.compute(merge_all, jobs, deps.blobs, deps.num_threads)
-            damaged = [result.damaged for result in results]
-        finally:
-            for job, senders in zip(jobs, damaged, strict=True):
-                self._delta_queues.end_merge(job, senders)
-        return results
+    def _describe_trainers(self, fragment: FragmentId, selected: RoundDeltas) -> Trainers:
+        view = self._view
+        # A synchronous round has a delta from every participant, even from one that is offline.
+        present = {*selected.deltas, *(() if selected.slices else view.trainers(fragment))}
+        guests = set(view.state.guests_among(present))
+        return Trainers(
+            num_joined=view.state.count_trainers(),
+            # While the run stops, the peers that have left are the reference for the last deltas.
+            present=None if view.state.is_stopping and not selected.slices else present,
+            allowed=view.state.allowed_peers(),
+            slow=view.plan.slow.trainers,
+            guests=guests if view.state.judges_guests else None,
+            waiting=pacing.waiting_guests(view.plan, guests),
+        )
 
     async def _propose(self, results: Sequence[MergeResult]) -> None:
         updates = []

@@ -15,8 +15,8 @@ disk as they arrive, and are read back one fragment at a time for merging.
 from collections.abc import Iterable, Sequence
 
 from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.inputs import SliceRound
 from decentra.deltas.outer.outliers import is_established
-from decentra.deltas.outer.round import SliceRound
 from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.peer.dependencies import Dependencies
@@ -100,7 +100,7 @@ class SyncDeltaQueues(DeltaQueues):
             for delta in slices[peer].deltas:
                 if delta.header.fragment == fragment.id:
                     stored[peer] = delta
-        bounds = _describe_round(state, stored)
+        step_counts = _describe_round(state, stored)
 
         packets = await self._deps.compute(read_packets, self._deps.slices, tuple(stored.values()))
         deltas = {}
@@ -109,7 +109,7 @@ class SyncDeltaQueues(DeltaQueues):
                 del self._stored[names[peer]]  # the next `_load` reports and deletes the slice
                 raise IntegrityError(f"the stored deltas of {names[peer]} are corrupt")
             deltas[peer] = ReceivedDelta(stored[peer].header, packet, now)
-        return RoundDeltas(deltas, bounds)
+        return RoundDeltas(deltas, step_counts)
 
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
         """Does nothing. A corrupt delta is merged as zeros, so that the round can complete."""
@@ -268,6 +268,4 @@ def _describe_round(state: RunState, senders: Iterable[PeerId]) -> SliceRound:
         if is_established(participation.kept_fractions(state, participant.name)):
             established.append(peer)
     is_last = number == state.last_round
-    return SliceRound(
-        steps, state.progress or 0.0, is_last, total_steps, tuple(established), num_rounds
-    )
+    return SliceRound(steps, total_steps, num_rounds, is_last, tuple(established))

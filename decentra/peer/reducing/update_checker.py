@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from decentra.deltas.compression.packet import decode_packet
-from decentra.deltas.outer.clipping import compute_magnitude
+from decentra.deltas.outer.norms import compute_magnitude
 from decentra.errors import RejectedPayload, Unreachable
 from decentra.ids import Digest, FragmentId
 from decentra.peer.dependencies import Dependencies

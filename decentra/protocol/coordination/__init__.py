@@ -46,7 +46,7 @@ total, and ben 8. *Coverage* is the fraction of a participant's slices that is i
 - Host: Stores a complete slice before acknowledging it, and deletes it once it can no longer be
   merged (`storage/slices.py`).
 - Host: Acts as the only reducer: it clips each delta relative to the others in its round, and takes
-  the outer step (`deltas/outer/slices.py`).
+  the outer step (`deltas/outer/bounds.py`).
 - Host: Enrols the peers that `decentra invite` has named, and closes their invites when they expire
   (`host/invitees.py`).
 - Service: Commits all fragments of a round in one entry, with the merged fraction of each slice

@@ -3,7 +3,6 @@
 Shapes: N elements of a fragment.
 """
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -13,17 +12,16 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from decentra.config import Manifest, parse_config
-from decentra.config.resolve import resolve
 from decentra.config.sft import MIN_ADAM_EPSILON, check_shared_arguments
 from decentra.deltas.compression.codec import CODECS
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.magnitude import Magnitude
-from decentra.deltas.outer.clipping import Clipper, WeightedDelta
+from decentra.deltas.outer.inputs import RoundInfo, WeightedDelta
 from decentra.deltas.outer.optimizers import BUILT_IN
-from decentra.deltas.outer.round import Round, SliceRound, reduce_round
 from decentra.ids import PeerId
 from decentra.models.optimizer import make_optimizer
 from decentra.protocol.limits import MIN_RMS
+from tests.support.merging import aggregator_of, only_round
 from tests.support.training import ARGUMENTS, make_adamw
 from tests.unit.deltas.compression.helpers import fragment_of, through_packet, vector
 
@@ -63,27 +61,20 @@ def assert_rounds_are_bounded(
         packet = encode_packet(FRAGMENT, values_N, codec)
         sent = decode_packet(packet, FRAGMENT)
         deltas[PeerId(f"peer-{index}")] = WeightedDelta(sent, tokens=(10,), packet=packet)
-    slices = SliceRound(dict.fromkeys(deltas, 5), progress=1.0, is_last=False)
-    bounds = slices if rule == "slices" else Clipper(FRAGMENT)
+    info = RoundInfo(limit=limit)
+    if rule == "slices":
+        info = only_round(dict.fromkeys(deltas, 5), limit=limit)
     manifest = parse_config(Manifest, rules, "test")
-    current = Round(
-        resolve(manifest).aggregation,
-        resolve(manifest).codecs,
-        FRAGMENT,
-        BUILT_IN[optimizer](),
-        bounds,
-        limit,
-    )
-
+    aggregator = aggregator_of(manifest, FRAGMENT, BUILT_IN[optimizer]())
     largest = max(float(values_N.abs().max()) for values_N in vectors)
     for _ in range(2):
-        result = reduce_round(current, deltas)
+        result = aggregator.reduce(deltas, info)
         update_N = decode_packet(result.update.packet, FRAGMENT).dense()
         assert update_N.abs().max() <= 100 * largest + NEGLIGIBLE
-        assert result.state_SN.isfinite().all()
+        state_SN = aggregator.state_dict()["optimizer"]
+        assert state_SN is None or state_SN.isfinite().all()
         assert 0 <= result.update.step_fraction <= 1
         assert all(0 <= delta.kept(0) <= 1 for delta in result.deltas.values())
-        current = replace(current, residual=result.update.residual, state_SN=result.state_SN)
 
 
 @pytest.mark.parametrize("codec", CODECS)

@@ -12,13 +12,13 @@ import torch
 
 from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.packet import decode_packet, encode_packet
-from decentra.deltas.outer.round import SliceRound
+from decentra.deltas.outer.inputs import Trainers
 from decentra.ids import PeerId
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta, merge_all
 from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
 from decentra.storage.files import BlobStore
-from tests.support.merging import job_of
+from tests.support.merging import job_of, only_round
 from tests.unit.deltas.compression.helpers import fragment_of
 
 BLOCK = 64
@@ -46,7 +46,7 @@ def job_with(deltas: list[torch.Tensor], **stop: int) -> MergeJob:
     received = {}
     for index, delta_N in enumerate(deltas):
         packet = encode_packet(FRAGMENT, delta_N, "fp32")
-        header = DeltaHeader(FRAGMENT.id, DeltaId("p", 1), (100,), len(packet))
+        header = DeltaHeader(FRAGMENT.id, DeltaId("p", 1), (100,), len(packet), num_steps=5)
         received[PeerId(str(index))] = ReceivedDelta(header, packet, arrived_at=0.0)
     return job_of(parse_config(Manifest, settings, "test"), FRAGMENT, received)
 
@@ -56,9 +56,9 @@ def merge(
 ) -> tuple[torch.Tensor, list[float]]:
     """Returns the update, and what is reported to count of each delta."""
     job = job_with(deltas, epochs=3)
-    slices = SliceRound(dict(zip(job.deltas, steps, strict=True)), 0.0, is_last=False)
-    current = replace(job.round, bounds=slices, allowed={allowed})
-    (result,) = merge_all([replace(job, round=current)], BlobStore(folder))
+    steps_by_peer = dict(zip(job.deltas, steps, strict=True))
+    info = only_round(steps_by_peer, trainers=Trainers(allowed={allowed}))
+    (result,) = merge_all([replace(job, info=info)], BlobStore(folder))
     update_N = decode_packet(result.packet, FRAGMENT).dense()
     return update_N, [delta.kept for delta in result.report.included]
 
@@ -92,14 +92,18 @@ def test_peers_that_know_their_rows_do_not_hold_back_one_that_learns(tmp_path: P
     assert merge(tmp_path, deltas, [10, 5, 1])[1] == [1, 1, 1]
 
 
-@pytest.mark.parametrize("scale", [0.5, 1, 1000])
-@pytest.mark.parametrize("common", [0, 1, 10])
-def test_an_opponent_leaves_most_of_three_peers(tmp_path: Path, common: int, scale: float) -> None:
-    honest = [(delta_of(row) + common * delta_of(9)) / (1 + common) for row in range(3)]
-    wanted_N, _ = merge(tmp_path, honest, [5] * 3)
-    update_N, kept = merge(tmp_path, [*honest, -scale * sum(honest)], [5, 5, 5, 10])
-    assert kept[:3] == [1, 1, 1]
-    assert update_N @ wanted_N >= 2 / 3 * (wanted_N @ wanted_N)
+def test_a_peer_with_most_steps_is_scaled_down_only_while_it_opposes_the_others(
+    tmp_path: Path,
+) -> None:
+    small = [delta_of(0), delta_of(1)]
+    opposing_N = delta_of(2, 40) - sum(small)
+    _, (*others, kept) = merge(tmp_path, [*small, opposing_N], [5, 5, 50])
+    assert others == [1, 1]
+    assert kept * opposing_N.norm() == pytest.approx(small[0].norm())
+    assert merge(tmp_path, [*small, delta_of(2, 40) + sum(small)], [5, 5, 50])[1] == [1, 1, 1]
+    assert merge(tmp_path, [*small, opposing_N], [5, 5, 50], allowed="2")[1] == [1, 1, 1]
+    assert merge(tmp_path, [*small, opposing_N], [15, 35, 50])[1] == [1, 1, 1]
+    assert merge(tmp_path, [*small, opposing_N], [20, 20, 42])[1][2] > 0.9
 
 
 @pytest.mark.parametrize("num_honest", [1, 2, 3])
@@ -108,13 +112,6 @@ def test_a_delta_without_steps_is_bounded_by_the_others(tmp_path: Path, num_hone
     _, (*others, kept) = merge(tmp_path, [*honest, 1000 * delta_of(9, 1)], [1] * num_honest + [0])
     assert others == [1] * num_honest
     assert 1000 * kept <= 2.01
-
-
-def test_a_delta_without_steps_has_to_pass_the_test_of_direction(tmp_path: Path) -> None:
-    honest = [delta_of(0), delta_of(1)]
-    wanted_N, _ = merge(tmp_path, honest, [5, 5])
-    update_N, _ = merge(tmp_path, [*honest, -sum(honest)], [5, 5, 0])
-    assert update_N @ wanted_N >= 2 / 3 * (wanted_N @ wanted_N)
 
 
 @pytest.mark.parametrize("scale", [0, 1e-6, -1e-6])
@@ -131,7 +128,7 @@ def test_a_damaged_delta_counts_as_nothing_and_holds_up_no_round(tmp_path: Path)
 
 def test_without_slices_a_late_delta_is_clipped_after_the_others_have_left(tmp_path: Path) -> None:
     first = job_with([delta_of(row) for row in range(4)], rounds=9)
-    late = replace(job_with([1000 * delta_of(0)], rounds=9), round=first.round)
+    late = replace(job_with([1000 * delta_of(0)], rounds=9), aggregator=first.aggregator)
     _, result = merge_all([first, late], BlobStore(tmp_path))
     assert decode_packet(result.packet, FRAGMENT).dense().norm() < 5 * delta_of(0).norm()
 

@@ -1,6 +1,5 @@
 """Pretraining's outer step grows with the trainers of a part. Shapes: N elements of a fragment."""
 
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -8,9 +7,8 @@ import torch
 
 from decentra.config import Manifest
 from decentra.deltas.compression.packet import decode_packet, encode_packet
-from decentra.deltas.outer.clipping import WeightedDelta
-from decentra.deltas.outer.round import reduce_round
-from tests.support.merging import round_of
+from decentra.deltas.outer.inputs import RoundInfo, WeightedDelta
+from tests.support.merging import aggregator_of
 from tests.unit.deltas.compression.helpers import fragment_of, vector
 from tests.unit.deltas.outer.two_deltas import ANNA, ANNA_N, BEN, FRAGMENT, delta, make_manifest
 
@@ -19,12 +17,11 @@ MANIFEST = make_manifest(optimizer="adaptive_nesterov", clipping=False)
 
 def total_of(manifest, rounds, fragment=FRAGMENT):
     """Returns the sum of the updates of these rounds' deltas."""
-    current = round_of(manifest, fragment)
+    aggregator = aggregator_of(manifest, fragment)
     total_N = torch.zeros(fragment.num_elements)
     for deltas in rounds:
-        result = reduce_round(current, deltas)
+        result = aggregator.reduce(deltas, RoundInfo())
         total_N += decode_packet(result.update.packet, fragment).dense()
-        current = replace(current, state_SN=result.state_SN, residual=result.update.residual)
     return total_N
 
 
@@ -48,10 +45,11 @@ def test_the_gain_grows_smoothly_with_the_trainers_and_never_exceeds_their_sum()
 def test_an_only_trainers_delta_is_the_update_and_leaves_no_momentum():
     packet = encode_packet(FRAGMENT, ANNA_N, "int4")
     lone = WeightedDelta(decode_packet(packet, FRAGMENT), (1,), packet=packet)
-    current = replace(round_of(MANIFEST, FRAGMENT), state_SN=torch.ones(1, len(ANNA_N)))
-    result = reduce_round(current, {ANNA: lone})
-    assert result.update.packet == packet
-    assert not result.state_SN.any()
+    aggregator = aggregator_of(MANIFEST, FRAGMENT)
+    aggregator.reduce(crowd(ANNA_N, 4), RoundInfo())
+    assert aggregator.state_dict()["carry"]
+    assert aggregator.reduce({ANNA: lone}, RoundInfo()).update.packet == packet
+    assert not aggregator.state_dict()["carry"]
 
 
 def test_with_many_trainers_it_is_nesterov():
@@ -59,7 +57,9 @@ def test_with_many_trainers_it_is_nesterov():
     nesterov = make_manifest(
         optimizer="nesterov", lr=1.8, options={"momentum": 0.7}, clipping=False
     )
-    torch.testing.assert_close(total_of(MANIFEST, rounds), total_of(nesterov, rounds))
+    expected_N = total_of(nesterov, rounds)
+    # Both keep their momentum in int8.
+    assert (total_of(MANIFEST, rounds) - expected_N).norm() < 0.01 * expected_N.norm()
 
 
 def test_what_a_sparse_update_drops_reaches_the_weights_later():
@@ -74,8 +74,8 @@ def test_what_a_sparse_update_drops_reaches_the_weights_later():
 
 @pytest.mark.parametrize(("run_format", "weight"), [(13, 250), (14, 1000)])
 def test_a_slow_peers_own_files_keep_their_weight(run_format, weight):
-    current = round_of(MANIFEST.model_copy(update={"format": run_format}), FRAGMENT)
+    aggregator = aggregator_of(MANIFEST.model_copy(update={"format": run_format}), FRAGMENT)
     both = {ANNA: delta(ANNA_N, 1000), BEN: delta(ANNA_N, 1000)}
     for deltas in [both, *3 * [{BEN: both[BEN]}]]:
-        reduce_round(current, deltas)
-    assert reduce_round(current, both).deltas[ANNA].weight(0) == weight
+        aggregator.reduce(deltas, RoundInfo())
+    assert aggregator.reduce(both, RoundInfo()).deltas[ANNA].weight(0) == weight

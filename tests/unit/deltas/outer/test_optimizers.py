@@ -1,7 +1,6 @@
 """Outer optimizers are objects that a manifest names. Shapes: N elements of a fragment."""
 
 import tomllib
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,13 +11,18 @@ import decentra
 from decentra.config import parse_settings
 from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import decode_packet
-from decentra.deltas.outer.clipping import compute_magnitude
-from decentra.deltas.outer.optimizers import BUILT_IN, ENTRY_POINT_GROUP, make_outer_optimizer
-from decentra.deltas.outer.round import SliceRound, reduce_round
+from decentra.deltas.outer.inputs import RoundInfo
+from decentra.deltas.outer.norms import compute_magnitude
+from decentra.deltas.outer.optimizers import (
+    BUILT_IN,
+    ENTRY_POINT_GROUP,
+    Nesterov,
+    make_outer_optimizer,
+)
 from decentra.errors import ConfigError
 from decentra.runs.run_dir import RunDir
 from tests.support.command_line import REPOSITORY
-from tests.support.merging import round_of
+from tests.support.merging import aggregator_of, only_round
 from tests.unit.deltas.compression.helpers import vector
 from tests.unit.deltas.outer.two_deltas import (
     ANNA,
@@ -34,47 +38,44 @@ from tests.unit.deltas.outer.two_deltas import (
 
 
 def test_nesterov_is_the_sgd_of_torch_on_the_mean_delta() -> None:
-    manifest = make_manifest(optimizer="nesterov", options={"momentum": 0.8}, clipping=False)
-    current = round_of(manifest, FRAGMENT)
+    manifest = make_manifest(clipping=False)  # with another optimizer, the state stays exact
+    aggregator = aggregator_of(manifest, FRAGMENT, Nesterov(momentum=0.8))
     ours_N = torch.zeros(NUM_ELEMENTS)
     theirs_N = torch.zeros(NUM_ELEMENTS)
     sgd = torch.optim.SGD([theirs_N], lr=0.7, momentum=0.8, nesterov=True)
     for number in range(5):
         anna_N = vector(NUM_ELEMENTS, seed=number)
-        result = reduce_round(current, {ANNA: delta(anna_N, 3), BEN: delta(BEN_N, 1)})
+        result = aggregator.reduce({ANNA: delta(anna_N, 3), BEN: delta(BEN_N, 1)}, RoundInfo())
         ours_N += decode_packet(result.update.packet, FRAGMENT).dense()
-        current = replace(current, state_SN=result.state_SN)
         theirs_N.grad = -(3 * anna_N + BEN_N) / 4
         sgd.step()
         torch.testing.assert_close(ours_N, theirs_N)
 
 
 def test_the_state_takes_as_much_of_a_shortened_step_as_the_weights() -> None:
-    current = replace(
-        round_of(make_manifest(optimizer="nesterov"), FRAGMENT),
-        limit=compute_magnitude(ANNA_N / 2, FRAGMENT),
-        state_SN=torch.zeros(1, NUM_ELEMENTS),
-    )
-    result = reduce_round(current, {ANNA: delta(ANNA_N)})
-    assert result.update.step_fraction < 0.5
-    torch.testing.assert_close(result.state_SN[0], result.update.step_fraction * ANNA_N)
-    assert not current.state_SN.any(), "a round that is not committed can be made again"
+    aggregator = aggregator_of(make_manifest(), FRAGMENT, Nesterov())
+    before_SN = torch.zeros(1, NUM_ELEMENTS)
+    aggregator.load_state_dict({"optimizer": before_SN})
+    info = RoundInfo(limit=compute_magnitude(ANNA_N / 2, FRAGMENT))
+    step_fraction = aggregator.reduce({ANNA: delta(ANNA_N)}, info).update.step_fraction
+    assert step_fraction < 0.5
+    torch.testing.assert_close(aggregator.state_dict()["optimizer"][0], step_fraction * ANNA_N)
+    assert not before_SN.any(), "a round that is not committed can be made again"
 
 
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_the_limit_on_a_slice_holds_with_every_optimizer(name: str) -> None:
     manifest = make_manifest(optimizer=name).model_copy(update={"sft": {"learning_rate": 1e-3}})
-    current = replace(round_of(manifest, FRAGMENT), bounds=SliceRound({ANNA: 1}, 0.0, False))
-    assert reduce_round(current, {ANNA: delta(1e6 * ANNA_N)}).update.magnitude.rms < 0.01
+    aggregator = aggregator_of(manifest, FRAGMENT)
+    result = aggregator.reduce({ANNA: delta(1e6 * ANNA_N)}, only_round({ANNA: 1}))
+    assert result.update.magnitude.rms < 0.01
 
 
 def gain_on_equal_deltas(name: str, lr: float, num_steps: int) -> float:
     deltas = dict.fromkeys([ANNA, BEN, "cleo"], delta(ANNA_N))
-    current = round_of(make_manifest(optimizer=name, lr=lr), FRAGMENT)
-    current = replace(current, bounds=SliceRound(dict.fromkeys(deltas, num_steps), 0.0, False))
-    return (
-        reduce_round(current, deltas).update.magnitude.rms / compute_magnitude(ANNA_N, FRAGMENT).rms
-    )
+    aggregator = aggregator_of(make_manifest(optimizer=name, lr=lr), FRAGMENT)
+    update = aggregator.reduce(deltas, only_round(dict.fromkeys(deltas, num_steps))).update
+    return update.magnitude.rms / compute_magnitude(ANNA_N, FRAGMENT).rms
 
 
 @pytest.mark.parametrize("lr", [0.5, 1.0, 2.5])
@@ -89,9 +90,8 @@ def test_the_rate_of_a_sum_holds_at_any_length_of_a_slice(lr: float) -> None:
 
 @pytest.mark.parametrize("name", ["whitened_mean", "adaptive_sum", "whitened_sum"])
 def test_a_lone_long_slice_stays_as_it_is(name: str) -> None:
-    current = round_of(make_manifest(optimizer=name), FRAGMENT)
-    current = replace(current, bounds=SliceRound({ANNA: 100}, 0.0, False))
-    update = reduce_round(current, {ANNA: delta(ANNA_N)}).update
+    aggregator = aggregator_of(make_manifest(optimizer=name), FRAGMENT)
+    update = aggregator.reduce({ANNA: delta(ANNA_N)}, only_round({ANNA: 100})).update
     assert decode_packet(update.packet, FRAGMENT).dense().equal(ANNA_N)
 
 

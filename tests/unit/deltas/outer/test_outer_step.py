@@ -9,8 +9,9 @@ from decentra.config import Manifest
 from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import build_layout
-from decentra.deltas.outer.clipping import WeightedDelta, compute_magnitude
 from decentra.deltas.outer.encoding import get_delta_codec
+from decentra.deltas.outer.inputs import WeightedDelta
+from decentra.deltas.outer.norms import compute_magnitude
 from decentra.ids import PeerId
 from tests.support.merging import unclipped_update
 from tests.unit.deltas.compression.helpers import (

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.layout import Fragment, Slot
-from decentra.deltas.outer.outliers import OutlierBound, is_established
+from decentra.deltas.outer.outliers import DeltaSize, OutlierBound, is_established
 from decentra.ids import DENSE, STATISTICS
 
 SIZE = 64 * 64
@@ -28,9 +28,11 @@ def similar(seed):
     return 0.1 * (noise(1000) + noise(seed)) * noise(1001, rms=1.0).abs()
 
 
-def scales_of(deltas, bound=None, steps=None):
+def scales_of(deltas, bound=None, steps=None, **options):
     packets = {peer: DecodedPacket(SIZE, segments=((0, deltas[peer]),)) for peer in deltas}
-    return (bound or make_bound()).scales(packets, dict.fromkeys(deltas, 1) | (steps or {}), STEP)
+    steps = dict.fromkeys(deltas, 1) | (steps or {})
+    sizes = {peer: DeltaSize(packets[peer].norms([SIZE]), steps[peer]) for peer in deltas}
+    return (bound or make_bound()).scales(packets, sizes, STEP, **options)
 
 
 @pytest.mark.parametrize("num_others", [1, 2, 3, 9])
@@ -53,8 +55,7 @@ def test_equal_deltas_and_a_single_one_pass_at_any_size():
 
 def test_a_delta_without_a_reference_is_bounded_if_other_peers_train_the_model():
     def scale(factor):
-        packet = DecodedPacket(SIZE, segments=((0, factor * noise(0)),))
-        return make_bound().scales({"ada": packet}, {"ada": 1}, STEP, has_other_peers=True)["ada"]
+        return scales_of({"ada": factor * noise(0)}, has_other_peers=True)["ada"]
 
     assert scale(9) == 1
     assert scale(100) == pytest.approx(0.1, rel=0.05)

@@ -5,7 +5,7 @@ from torch import Tensor
 from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet
-from decentra.deltas.outer.clipping import WeightedDelta
+from decentra.deltas.outer.inputs import WeightedDelta
 from decentra.ids import PeerId
 from tests.support.merging import unclipped_update
 from tests.unit.deltas.compression.helpers import (

@@ -1,4 +1,4 @@
-"""What clipping costs honest peers with personal invites, and what it still defends against."""
+"""What clipping costs honest members, and what it defends against."""
 
 from dataclasses import replace
 
@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from decentra.config.manifest import Mode
-from tests.support.attacks import ATTACKS, Attack
+from tests.support.attacks import Attack
 from tests.support.classifier_group import ALL, HIGH, LOW, Group
 
 pytestmark = pytest.mark.slow
@@ -22,28 +22,31 @@ def test_with_equal_rows_clipping_costs_each_peer_at_most_two_points(
     assert costs.max() <= 2
 
 
-def test_small_peers_are_protected_from_a_large_one_whatever_their_invites() -> None:
-    group = Group([LOW, HIGH, HIGH], [2000, 100, 100])
+@pytest.mark.parametrize(
+    "group",
+    [
+        Group([LOW, HIGH, HIGH], [2000, 100, 100]),
+        Group([LOW, HIGH, HIGH], [3000, 300, 300], "async", uses_adam=True),
+    ],
+)
+def test_small_peers_are_protected_from_a_large_one(group: Group) -> None:
     small = group.all_accuracies()[:, 1:]
-    assert (small >= replace(group, format=13).all_accuracies()[:, 1:] - 1).all()
     assert small.mean() > replace(group, is_clipped=False).all_accuracies()[:, 1:].mean() + 20
 
 
-def test_a_stored_run_clips_all_peers_as_if_they_shared_an_invite() -> None:
+def test_a_large_peer_with_the_same_data_is_not_held_back() -> None:
+    group = Group([ALL] * 3, [1000, 100, 100])
+    assert group.accuracies(seed=0)[0] > replace(group, is_clipped=False).accuracies(seed=0)[0] - 2
+
+
+def test_guests_that_cannot_be_judged_and_stored_runs_get_the_same_bounds() -> None:
     group = Group([LOW, LOW, HIGH], [300] * 3)
-    stored = replace(group, format=13).accuracies(seed=0)
-    assert torch.equal(stored, replace(group, is_personal=False).accuracies(seed=0))
-    assert not torch.equal(stored, group.accuracies(seed=0))
+    expected = group.accuracies(seed=0)
+    assert torch.equal(replace(group, are_guests=True).accuracies(seed=0), expected)
+    assert torch.equal(replace(group, format=13).accuracies(seed=0), expected)
 
 
-def test_an_attacker_with_a_shared_invite_is_contained() -> None:
-    attack = ATTACKS["reversed, scaled, false tokens"]
-    assert (
-        Group([ALL] * 4, [300] * 4, is_personal=False, attack=attack).all_accuracies().mean() > 65
-    )
-
-
-def test_a_diverging_peer_with_a_personal_invite_is_contained() -> None:
+def test_a_diverging_peer_is_contained() -> None:
     group = Group([ALL] * 4, [300] * 4, attack=Attack("random", scale=100))
     assert group.all_accuracies().mean() > 65
     assert replace(group, is_clipped=False).accuracies(seed=0).mean() < 50
@@ -62,14 +65,11 @@ def test_the_only_peer_with_other_classes_is_not_taken_for_a_mirror_at_convergen
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-@pytest.mark.parametrize("is_personal", [True, False])
-def test_one_of_two_peers_cannot_ruin_the_model(mode: Mode, is_personal: bool) -> None:
-    pair = Group(
-        [ALL] * 2, [300] * 2, mode, is_personal=is_personal, uses_adam=True, make_model=make_deep
-    )
+def test_one_of_two_peers_cannot_ruin_the_model(mode: Mode) -> None:
+    pair = Group([ALL] * 2, [300] * 2, mode, uses_adam=True, make_model=make_deep)
     mistaken = replace(pair, lr_factor=100)
     assert mistaken.accuracies(seed=0)[0] > pair.accuracies(seed=0)[0] - 5
-    assert replace(mistaken, format=14).accuracies(seed=0)[0] < 50
+    assert replace(mistaken, is_clipped=False).accuracies(seed=0)[0] < 50
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
