@@ -12,16 +12,19 @@ from decentra.config.manifest import MODE_DESCRIPTIONS
 from decentra.config.resolve import resolve
 from decentra.devices.feasibility import least_memory, training_s
 from decentra.devices.forecast import (
+    HOUR_S,
+    NOTABLE_SPEEDUP,
+    busiest_round_costs,
+    describe_crowd,
+    describe_round_traffic,
+    describe_traffic,
     describe_writes,
     expected_peers,
     forecast_resources,
-    host_bytes_per_interval,
-    host_round_s,
-    peer_download_s,
-    rounds_per_cycle,
+    round_costs,
 )
 from decentra.devices.plan import possible_bits
-from decentra.devices.run_forecast import forecast_run, host_traffic
+from decentra.devices.run_forecast import RunForecast, forecast_run, host_traffic
 from decentra.errors import ConfigError
 from decentra.protocol.coordination.progress_tracker import DEFAULT_PEERS
 from decentra.protocol.exposure import CONSEQUENCE, MIN_PEERS
@@ -91,29 +94,54 @@ def describe_requirements(manifest: Manifest) -> dict[str, str]:
         "first download": download,
         "rounds": _describe_rounds(manifest),
         "codecs": _describe_codecs(manifest),
-        "traffic": _describe_traffic(forecast),
+        "traffic": _describe_traffic(manifest, forecast),
         "host's memory": format_gib(forecast["host_memory_bytes"]),
         "host's disk": _describe_host_disk(manifest, forecast),
         "host's uplink": describe_host_uplink(manifest),
         **({"host's traffic": total} if (total := describe_host_traffic(manifest)) else {}),
         **describe_costs(manifest),
         **({"guests": members} if (members := describe_members(manifest)) else {}),
-        **({"plan": plan} if (plan := describe_plan(manifest)) else {}),
+        **describe_plan(manifest),
     }
 
 
-def describe_plan(manifest: Manifest) -> str:
-    """Returns the estimated length of an asynchronous pretraining run, or "" for other runs."""
+def describe_plan(manifest: Manifest) -> dict[str, str]:
+    """Returns table rows with the estimated length of an asynchronous pretraining run."""
     run = forecast_run(manifest)
     if run is None:
-        return ""
-    peers = pluralise(expected_peers(manifest), "peer")
+        return {}
+    costs = round_costs(manifest)
+    rows = {
+        "plan": f"with {pluralise(costs.num_peers, 'peer')} on gaming GPUs, {_describe_run(run)}",
+        "bottleneck": _describe_bottleneck(manifest, run),
+    }
+    fallback = forecast_run(manifest, costs.with_few_members())
+    if fallback is not None and fallback != run:
+        rows["plan"] += f". With fewer than {describe_crowd(manifest)}, {_describe_run(fallback)}"
+    return rows
+
+
+def _describe_run(run: RunForecast) -> str:
     passes = "" if run.num_passes is None else f", or {run.num_passes:,.2f} epochs"
     return (
-        f"with {peers} on gaming GPUs, about {run.num_rounds:,} rounds of {run.round_s:,.1f} s "
+        f"about {run.num_rounds:,} rounds of {run.round_s:,.1f} s "
         f"and {run.round_steps:,.0f} steps: {format_count(run.num_tokens)} tokens{passes}, "
         f"in {format_duration(max(1, run.duration_s))}"
     )
+
+
+def _describe_bottleneck(manifest: Manifest, run: RunForecast) -> str:
+    """Returns what keeps the rounds from being shorter, and the setting that describes it."""
+    costs = round_costs(manifest)
+    if round(run.round_steps * costs.rounds_per_cycle) <= manifest.rounds.inner_steps:
+        return "the peers' steps (rounds.inner_steps)"
+    if costs.cycle_s == costs.host_upload_s:
+        return "the host's uplink (--host-upload)"
+    if costs.cycle_s == costs.host_cpu_s:
+        return "the host's CPU (--host-cores)"
+    if costs.cycle_s > NOTABLE_SPEEDUP * max(costs.peer_upload_s, costs.peer_download_s):
+        return "the interval between rounds (rounds.min_interval_s)"
+    return "the peers' links (--upload)"
 
 
 def describe_members(manifest: Manifest) -> str:
@@ -157,7 +185,8 @@ def plan_estimates(manifest: Manifest) -> dict[str, float | None]:
 def describe_costs(manifest: Manifest) -> dict[str, str]:
     """Returns table rows with the run's estimated durations and disk write volumes."""
     forecast = forecast_resources(manifest)
-    num_peers = expected_peers(manifest)
+    costs = round_costs(manifest)
+    num_peers = costs.num_peers
     peers = pluralise(num_peers, "peer")
     uplink = f"uplink at {manifest.rounds.host_uplink}"
     download_s = forecast["late_download_s"]
@@ -165,8 +194,8 @@ def describe_costs(manifest: Manifest) -> dict[str, str]:
         "round time": (
             f"{_format_estimate(forecast['shortest_round_s'])} or more with {peers} and no open "
             f"ports; the host's CPU needs {_format_estimate(forecast['host_cpu_s_per_round'])}, "
-            f"and its {uplink} needs {_format_estimate(host_round_s(manifest))}; a peer's download "
-            f"needs {_format_estimate(peer_download_s(manifest))}"
+            f"and its {uplink} needs {_format_estimate(costs.host_upload_s)}; a peer's download "
+            f"needs {_format_estimate(costs.peer_download_s)}"
         ),
         "late join": (
             f"a new peer downloads up to {format_bytes(forecast['late_download_bytes'])}, "
@@ -220,16 +249,15 @@ def describe_budget(manifest: Manifest) -> str:
 
 def describe_host_uplink(manifest: Manifest) -> str:
     """Returns a description of the host's upload traffic for the expected number of trainers."""
-    num_peers = expected_peers(manifest)
+    costs = round_costs(manifest)
     forecast = forecast_resources(manifest)
-    rounds = manifest.rounds
     update_bytes = forecast["host_up_bytes_per_round"]
     text = f"{format_bytes(update_bytes)} per round to each peer"
     if manifest.is_sync:
         text += f", {format_bytes(forecast['total_down_bytes'])} per peer over the whole run"
-    elif rounds.min_interval_s:
-        mbit_per_s = 8 * host_bytes_per_interval(manifest) / rounds.min_interval_s / 1e6
-        peers = pluralise(num_peers, "peer")
+    elif costs.min_interval_s:
+        mbit_per_s = 8 * costs.host_cycle_bytes / costs.peer_limit_s / 1e6
+        peers = pluralise(costs.num_peers, "peer")
         text += f", up to {mbit_per_s:.1f} Mbit/s for {peers}"
     return f"{text}; less if peers have open ports"
 
@@ -300,7 +328,7 @@ def _describe_rounds(manifest: Manifest) -> str:
         text = f"at least {rounds.min_interval_s:g} s apart (init --upload)"
         if forecast_run(manifest) is None:  # Otherwise, the plan has the number of steps.
             text += f", and after at least {pluralise(rounds.inner_steps, 'step')}"
-    if rounds_per_cycle(manifest) > 1:
+    if round_costs(manifest).rounds_per_cycle > 1:
         sample_size = resolve(manifest).pacing.sample_size
         text += f"; {sample_size} of the {expected_peers(manifest)} peers send in each"
     return text
@@ -310,7 +338,11 @@ def _describe_codecs(manifest: Manifest) -> str:
     codec = manifest.codec
     experts = "" if codec.experts is None else f" ({codec.experts} for experts)"
     updates = codec.updates or "the same"
-    return f"{manifest.codec_name} for the peers' deltas{experts}, and {updates} for updates"
+    text = f"{manifest.codec_name} for the peers' deltas{experts}, and {updates} for updates"
+    fallback = round_costs(manifest).with_few_members().codecs
+    if fallback == resolve(manifest).codecs:
+        return text
+    return f"{text}; {fallback.deltas} for deltas with fewer than {describe_crowd(manifest)}"
 
 
 def _describe_host_disk(manifest: Manifest, forecast: Mapping[str, float]) -> str:
@@ -329,14 +361,13 @@ def _describe_host_disk(manifest: Manifest, forecast: Mapping[str, float]) -> st
     )
 
 
-def _describe_traffic(forecast: Mapping[str, float]) -> str:
-    sent = format_bytes(forecast["up_bytes_per_round"])
-    received = format_bytes(forecast["down_bytes_per_round"])
-    text = f"{sent} up and {received} down per round"
+def _describe_traffic(manifest: Manifest, forecast: Mapping[str, float]) -> str:
+    text = describe_round_traffic(manifest)
+    most = busiest_round_costs(manifest)
     if "total_up_bytes" in forecast:
-        sent = format_bytes(forecast["total_up_bytes"])
-        received = format_bytes(forecast["total_down_bytes"])
-        text += f"; {sent} up and {received} down in total, with the higher-precision last round"
-    if "up_mb_per_hour" in forecast:
-        text += f"; at most {forecast['up_mb_per_hour']:.0f} MB up per hour"
+        total = describe_traffic(forecast["total_up_bytes"], forecast["total_down_bytes"])
+        text += f"; {total} in total, with the higher-precision last round"
+    elif most.min_interval_s:
+        hour_bytes = most.delta_bytes * HOUR_S / most.cycle_s
+        text += f"; up to {format_bytes(hour_bytes)} up per hour on the planned links"
     return f"{text}; a peer with an open port also forwards updates to other peers"

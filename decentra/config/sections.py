@@ -169,8 +169,8 @@ class RoundSpec(FrozenConfig):
     )
     up: str = Field(
         "10mbit",
-        description="upload bandwidth of a typical peer; async rounds use at most half of this "
-        "bandwidth",
+        description="upload bandwidth of a typical peer; pretraining may use all of it, and "
+        "other async runs use half",
     )
     host_up: str | None = Field(
         None,
@@ -361,8 +361,8 @@ class CodecSpec(FrozenConfig):
     updates: CodecName | None = Field(
         None,
         description="codec that compresses updates; default: the sparsest codec among the merged "
-        "deltas, but in async pretraining int2 if the host can serve it, or else topk512, and "
-        "int8 for custom training loops in a sync run of up to 6 rounds",
+        "deltas, but in async pretraining int2 unless that lengthens a round, or else topk512, "
+        "and int8 for custom training loops in a sync run of up to 6 rounds",
     )
     min_trainers: int = Field(
         0,

@@ -7,6 +7,7 @@ The manifest defines the first stage, and the organiser signs each later stage. 
 as untrusted input, because the organiser may be malicious. This module performs no I/O.
 """
 
+import math
 import zlib
 from collections.abc import Iterable
 from functools import lru_cache
@@ -115,8 +116,15 @@ def list_datasets(manifest: Manifest, encoded_stages: Iterable[bytes]) -> list[D
     return [dataset for dataset in datasets if dataset is not None]
 
 
-def few_rounds_warning(num_rounds: int) -> str:
-    """Returns the warning for a pretraining run whose budget lasts only this many rounds."""
+def few_rounds_warning(num_rounds: int, budget: StopSpec) -> str:
+    """Returns a warning if a pretraining run's tokens last for only few rounds, or "".
+
+    A budget in rounds is no surprise to the organiser who set it.
+    """
+    if budget.tokens is None or num_rounds >= min(
+        budget.rounds or math.inf, MIN_PRETRAINING_ROUNDS
+    ):
+        return ""
     return (
         f"the budget lasts about {pluralise(num_rounds, 'round')}, but pretraining is less "
         f"token-efficient with fewer than {MIN_PRETRAINING_ROUNDS}. To extend the run: "

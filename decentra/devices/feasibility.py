@@ -12,7 +12,7 @@ import math
 from dataclasses import replace
 
 from decentra.config import Manifest, bytes_per_s
-from decentra.config.sections import MAX_COUNT, MIN_PRETRAINING_ROUNDS
+from decentra.config.sections import MAX_COUNT
 from decentra.config.sft import MEASURED_ROUND_STEPS
 from decentra.config.stages import few_rounds_warning
 from decentra.devices import footprint, forecast
@@ -138,7 +138,7 @@ def _check_memory(manifest: Manifest) -> str:
 
 def _check_uplink(manifest: Manifest) -> str:
     download_s = forecast.newcomer_download_s(manifest)
-    sending_s = forecast.host_round_s(manifest)
+    sending_s = forecast.round_costs(manifest).host_upload_s
     delays = []
     if download_s > MAX_DOWNLOAD_S:
         size = format_bytes(forecast.initial_download_bytes(manifest))
@@ -158,7 +158,7 @@ def _check_uplink(manifest: Manifest) -> str:
 
 
 def _check_cpu(manifest: Manifest) -> str:
-    cpu_s = forecast.host_cpu_s(manifest)
+    cpu_s = forecast.round_costs(manifest).host_cpu_s
     if cpu_s <= MAX_ROUND_S:
         return ""
     return (
@@ -271,9 +271,7 @@ def _check_slots(manifest: Manifest) -> str:
 
 def _check_num_rounds(manifest: Manifest) -> str:
     run = forecast_run(manifest)
-    if run is None or run.num_rounds >= MIN_PRETRAINING_ROUNDS:
-        return ""
-    return few_rounds_warning(run.num_rounds)
+    return "" if run is None else few_rounds_warning(run.num_rounds, manifest.stop)
 
 
 def _round_down(value: float) -> int:

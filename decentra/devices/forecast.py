@@ -1,8 +1,8 @@
-"""An analytical cost model for a run: disk space, network traffic and time per round.
+"""Forecasts a run's disk space, network traffic and time per round.
 
-The estimates are used to check whether a run fits a machine, to warn the organiser about
-bottlenecks, and to choose defaults (`round_defaults`). They are computed from the run's
-configuration (the manifest), without loading the model. `footprint` estimates a peer's memory.
+The estimates are used to check whether a run fits a machine, and to warn the organiser about
+bottlenecks. They are read from the run's configuration (the manifest), without loading the model.
+`round_costs` has the cost model of a round, and `footprint` estimates a peer's memory.
 
 Terms:
     Codec: A compression scheme for deltas and updates, either dense (quantized) or sparse (top-k).
@@ -10,11 +10,13 @@ Terms:
     Open port: A port that accepts incoming connections. A peer needs one to forward updates.
 """
 
-from decentra.config import CodecName, Manifest, RunKind, bytes_per_s
+from dataclasses import replace
+
+from decentra.config import Manifest, RunKind, bytes_per_s
 from decentra.config.resolve import resolve
 from decentra.config.rules import CodecRules
 from decentra.config.sections import MAX_COUNT
-from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
+from decentra.deltas.compression.codec import CODECS
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.fragments.layout import MAX_ELEMENTS, MAX_FRAGMENTS, Fragment, Layout
 from decentra.deltas.outer.encoding import FINE_CODEC, get_delta_codec
@@ -30,21 +32,20 @@ from decentra.devices.footprint import (
     peer_memory,
     stacks_bytes,
 )
-from decentra.ids import BUFFERS, DENSE, ModuleId, expert_module, get_experts
+from decentra.devices.round_costs import RoundCosts, typical_bytes
+from decentra.ids import BUFFERS, get_experts
 from decentra.protocol.coordination.progress_tracker import DEFAULT_PEERS
 from decentra.runtime.units import DAY_S, format_bytes
 from decentra.storage.fragment_store import MAX_UPDATES_PER_CHECKPOINT, ROUNDS_PER_CHECKPOINT
 from decentra.storage.optimizer_states import max_states
 from decentra.storage.retention import COPIES_PER_CHECKPOINT, make_retention
 
-SPARSE_FRACTION = 0.85  # Typical size of a sparse delta as a fraction of its maximum size.
 HOUR_S = 3600.0
-ANY_EXPERT = expert_module(0)
 DEFAULT_NUM_PEERS = 4  # Default peer count for pretraining and for dividing up the experts.
-MIN_ROUND_S = 0.1  # Messaging overhead per round, regardless of model size.
 NOTABLE_DELAY_S = 1.0  # Advice must save at least this time per round,
-NOTABLE_SPEEDUP = 1.25  # and shorten the round or the run by this factor.
-DOWNLOAD_UPLOAD_RATIO = 4  # Assumed ratio of a link's download bandwidth to its upload bandwidth.
+NOTABLE_SPEEDUP = 1.25  # and shorten the round by this factor.
+# Fewer peers than this need dense deltas, or the shared weights fall far behind their own.
+CROWD_SIZE = 8
 # Full fine-tuning of a model with at least this hidden size triggers a warning if the learning rate
 # exceeds `MAX_TUNING_LR`. Smaller models tolerate higher learning rates.
 LARGE_HIDDEN_SIZE = 256
@@ -65,13 +66,6 @@ USABLE_DEVICE_FRACTION = 0.9  # The remainder is headroom for allocator fragment
 FLOPS_PER_TOKEN_AND_PARAMETER = 6
 GPU_FLOPS_PER_S = 2e13  # Assumed throughput of a gaming GPU (not measured).
 GPU_MIN_STEP_S = 0.02  # Assumed minimum step time of a gaming GPU (not measured).
-# Host CPU time per round, fitted to models of 1 B and 7 B parameters on one busy 2 GHz server core.
-# An idle core is considerably faster.
-HOST_S_PER_WEIGHT = 45e-9
-HOST_S_PER_SPARSE_BYTE = 160e-9  # Per delta.
-HOST_S_PER_DENSE_VALUE = 10e-9  # Per delta (estimated).
-# Fraction of the host's CPU time that cannot be parallelised.
-HOST_SERIAL_FRACTION = 0.25
 # Maximum average write rate for the recipe's optimizer state, to limit SSD wear in long runs.
 OPTIMIZER_BYTES_PER_S = 250e3
 
@@ -100,67 +94,80 @@ def with_log_sizes(manifest: Manifest, layout: Layout) -> Manifest:
 
 def _delta_bytes(codecs: CodecRules, fragment: Fragment) -> int:
     codec = get_delta_codec(fragment, codecs)
-    return round(_typical_bytes(codec, max_packet_bytes(fragment, codec)))
+    return round(typical_bytes(codec, max_packet_bytes(fragment, codec)))
 
 
-def _typical_bytes(codec: str, max_bytes: int) -> float:
-    return max_bytes * SPARSE_FRACTION if codec in SPARSE_CODECS else max_bytes
-
-
-def _size_ratio(codec: str, reference: str) -> float:
-    """Returns the typical size of a codec's packets relative to those of another."""
-
-    def typical_size(name: str) -> float:
-        return _typical_bytes(name, CODECS[name].max_size(((0, 1 << 20),)))
-
-    return typical_size(codec) / typical_size(reference)
-
-
-def _update_size_ratio(manifest: Manifest, module: ModuleId) -> float:
-    """Returns the ratio of the encoded update size to the encoded delta size for a module."""
-    delta_codec = resolve(manifest).codecs.for_module(module)
-    ratio = _size_ratio(manifest.codec.updates or delta_codec, delta_codec)
-    if manifest.is_sync or not manifest.is_pretraining:
-        return ratio
-    # The delta of a fragment's only trainer is forwarded as the update, in its own codec.
-    share = manifest.experts_per_peer / manifest.model.num_experts if get_experts(module) else 1
-    shared_fraction = min(max(expected_peers(manifest) * share - 1, 0), 1)
-    return 1 + shared_fraction * (ratio - 1)
-
-
-def up_bytes_per_round(manifest: Manifest) -> float:
-    """Estimates the maximum bytes that a peer uploads per round when it also acts as a reducer.
-
-    Parameters that all peers train cost about one delta plus one update, as in a reduce-scatter
-    followed by an all-gather. An expert with a single owner costs no delta, because the owner is
-    also its reducer. The owner instead uploads one copy of the update per recipient.
-    """
+def round_costs(manifest: Manifest) -> RoundCosts:
+    """Returns the costs of a round with the peers and links that the run was planned for."""
     size = manifest.model.size
-    share = manifest.experts_per_peer / manifest.model.num_experts
-    update_factor = _update_size_ratio(manifest, ANY_EXPERT)
-    expert_factor = 1 + update_factor
-    num_peers = manifest.placement.num_shares
-    if num_peers is not None:
-        num_owners = max(1.0, num_peers * share)
-        # Each update is sent to the other peers and to the host.
-        expert_factor = (1 - 1 / num_owners) + update_factor * num_peers / num_owners
-    dense_bytes = (1 + _update_size_ratio(manifest, DENSE)) * size.dense_delta_bytes
-    return dense_bytes + expert_factor * share * size.expert_delta_bytes
+    rounds = manifest.rounds
+    rules = resolve(manifest)
+    num_peers = expected_peers(manifest)
+    return RoundCosts(
+        num_dense=size.trainable_dense,
+        num_in_experts=size.trainable_experts,
+        dense_bytes=size.dense_delta_bytes,
+        expert_bytes=size.expert_delta_bytes,
+        share=manifest.experts_per_peer / manifest.model.num_experts,
+        codecs=rules.codecs,
+        forwards_single_deltas=manifest.is_pretraining and not manifest.is_sync,
+        has_guests=manifest.outer.judges_guests,
+        num_peers=num_peers,
+        num_senders=num_peers if manifest.is_sync else rules.pacing.sample_size,
+        min_interval_s=rules.pacing.min_interval_s,
+        peer_bytes_per_s=bytes_per_s(rounds.up),
+        host_bytes_per_s=bytes_per_s(rounds.host_uplink),
+        num_host_threads=min(max_host_threads(manifest), rounds.host_cores or MAX_HOST_THREADS),
+    )
 
 
 def round_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
-    """Returns the per-round traffic between one peer and the host when the host is the reducer."""
-    size = manifest.model.size
-    update_bytes = _update_size_ratio(manifest, DENSE) * size.dense_delta_bytes
-    update_bytes += _update_size_ratio(manifest, ANY_EXPERT) * size.expert_delta_bytes
-    share = num_experts / manifest.model.num_experts
-    delta_bytes = size.dense_delta_bytes + share * size.expert_delta_bytes
+    """Returns the most traffic in a round between the host and a peer with so many experts."""
+    costs = round_costs(manifest).with_few_members()
+    delta_bytes = replace(costs, share=num_experts / manifest.model.num_experts).delta_bytes
     return {
         "up_bytes_per_round": delta_bytes,
-        "down_bytes_per_round": update_bytes,
+        "down_bytes_per_round": costs.update_bytes,
         "host_down_bytes_per_round": delta_bytes,  # from each peer
-        "host_up_bytes_per_round": update_bytes,  # to each peer
+        "host_up_bytes_per_round": costs.update_bytes,  # to each peer
     }
+
+
+def busiest_round_costs(manifest: Manifest) -> RoundCosts:
+    """Returns the costs with the largest deltas and updates, whoever joins the run.
+
+    A peer with enough memory takes over all movable experts if the other peers are away.
+    """
+    costs = replace(round_costs(manifest).with_few_members(), forwards_single_deltas=False)
+    return costs if manifest.placement.has_fixed_shares else replace(costs, share=1.0)
+
+
+def describe_traffic(up_bytes: float, down_bytes: float) -> str:
+    """Formats a peer's upload and download."""
+    return f"{format_bytes(up_bytes)} up and {format_bytes(down_bytes)} down"
+
+
+def describe_round_traffic(manifest: Manifest) -> str:
+    """Returns the most traffic that a peer has in a round, and when it uploads less."""
+    most = busiest_round_costs(manifest)
+    usual = round_costs(manifest)
+    text = f"{describe_traffic(most.delta_bytes, most.update_bytes)} per round"
+    conditions = []
+    if usual.share < most.share:
+        conditions.append(f"{manifest.experts_per_peer} of {manifest.model.num_experts} experts")
+    if usual.codecs != most.codecs:
+        conditions.append(describe_crowd(manifest))
+    if not conditions:
+        return text
+    return f"{text}, or {format_bytes(usual.delta_bytes)} up with {' and '.join(conditions)}"
+
+
+def describe_crowd(manifest: Manifest) -> str:
+    """Returns the fewest trainers with whom a run sends its sparser deltas."""
+    trainers = "members" if manifest.outer.judges_guests else "peers"
+    has_subsets = manifest.experts_per_peer < manifest.model.num_experts
+    place = "on each expert" if has_subsets else "online"
+    return f"{manifest.codec.min_trainers} {trainers} {place}"
 
 
 def _total_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
@@ -191,7 +198,7 @@ def _optimizer_disk_bytes(manifest: Manifest, workload: Workload) -> int:
 
 def _logged_bytes(manifest: Manifest) -> float:
     """Returns the bytes that each peer stores per round: the update plus amortised checkpoints."""
-    update_bytes = round_traffic(manifest, 0)["down_bytes_per_round"]
+    update_bytes = round_costs(manifest).update_bytes
     period = ROUNDS_PER_CHECKPOINT if manifest.is_sync else MAX_UPDATES_PER_CHECKPOINT
     return update_bytes + max(update_bytes, manifest.model.size.trainable_bytes / period)
 
@@ -200,7 +207,7 @@ def _written_bytes(manifest: Manifest, workload: Workload) -> float:
     """Returns the bytes that a trainer writes to disk in a round of minimum duration."""
     num_bytes = _logged_bytes(manifest)
     if manifest.kind is RunKind.RECIPE:
-        num_bytes += OPTIMIZER_BYTES_PER_S * shortest_round_s(manifest)
+        num_bytes += OPTIMIZER_BYTES_PER_S * round_costs(manifest).cycle_s
     if workload.place == "disk" and not manifest.is_adapter:
         num_bytes += stacks_bytes(manifest.model.size, workload)
     return num_bytes
@@ -239,7 +246,8 @@ def _num_state_vectors(manifest: Manifest) -> int:
 
 def describe_writes(manifest: Manifest, round_bytes: float) -> str:
     """Formats per-round disk writes as a daily total, or a run total if the run is under a day."""
-    interval_s = shortest_round_s(manifest) / rounds_per_cycle(manifest)
+    costs = round_costs(manifest)
+    interval_s = costs.cycle_s / costs.rounds_per_cycle
     num_rounds = min(manifest.stop.rounds or 0, MAX_COUNT)
     if num_rounds and num_rounds * interval_s < DAY_S:
         return f"about {format_bytes(num_rounds * round_bytes)} in the whole run"
@@ -286,8 +294,8 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
         "first_download_bytes": initial_bytes + manifest.file_bytes,
         "late_download_bytes": initial_download_bytes(manifest),
         "late_download_s": newcomer_download_s(manifest),
-        "shortest_round_s": shortest_round_s(manifest),
-        "host_cpu_s_per_round": host_cpu_s(manifest),
+        "shortest_round_s": round_costs(manifest).cycle_s,
+        "host_cpu_s_per_round": round_costs(manifest).host_cpu_s,
         "host_mappable_bytes": mappable_bytes(manifest, 0),
         "host_written_bytes_per_round": _host_written_bytes(manifest),
         "host_memory_bytes": HOST_PROCESS_BYTES + FLOAT_BYTES * num_in_host_memory,
@@ -325,22 +333,6 @@ def expected_peers(manifest: Manifest) -> int:
     return manifest.stop.peers or default
 
 
-def rounds_per_cycle(manifest: Manifest) -> float:
-    """Returns the number of rounds needed for every expected peer to send one delta."""
-    sample_size = resolve(manifest).pacing.sample_size
-    return 1.0 if manifest.is_sync else max(1.0, expected_peers(manifest) / sample_size)
-
-
-def host_bytes_per_interval(manifest: Manifest) -> float:
-    """Returns the host's upload volume over `rounds_per_cycle` rounds of an async run, in bytes.
-
-    With many peers, only a subset contributes to each round (partial participation), but every
-    round's update is sent to all peers.
-    """
-    update_bytes = round_traffic(manifest, manifest.experts_per_peer)["host_up_bytes_per_round"]
-    return rounds_per_cycle(manifest) * expected_peers(manifest) * update_bytes
-
-
 # ---------------------------------------------------------------- time
 
 
@@ -365,106 +357,24 @@ def max_host_threads(manifest: Manifest) -> int:
     return max(1, min(num_threads, MAX_HOST_THREADS))
 
 
-def host_cpu_s(manifest: Manifest) -> float:
-    """Returns the seconds that the host's threads need for the work of `host_core_s`."""
-    return host_core_s(manifest) / host_speedup(manifest)
-
-
-def host_speedup(manifest: Manifest) -> float:
-    """Returns the speedup of the host's threads over a single core, using Amdahl's law."""
-    num_threads = min(max_host_threads(manifest), manifest.rounds.host_cores or MAX_HOST_THREADS)
-    return 1 / (HOST_SERIAL_FRACTION + (1 - HOST_SERIAL_FRACTION) / num_threads)
-
-
-def host_core_s(manifest: Manifest) -> float:
-    """Returns the single-core seconds needed to validate, merge and apply a delta of each peer."""
-    updates_s = rounds_per_cycle(manifest) * update_core_s(manifest)
-    return updates_s + expected_peers(manifest) * delta_core_s(manifest)
-
-
-def update_core_s(manifest: Manifest) -> float:
-    size = manifest.model.size
-    return HOST_S_PER_WEIGHT * (size.trainable_dense + size.trainable_experts)
-
-
-def delta_core_s(manifest: Manifest) -> float:
-    size = manifest.model.size
-
-    def delta_s(module: ModuleId, num_values: int, num_bytes: int) -> float:
-        if resolve(manifest).codecs.for_module(module) in SPARSE_CODECS:
-            return HOST_S_PER_SPARSE_BYTE * num_bytes
-        return HOST_S_PER_DENSE_VALUE * num_values
-
-    share = manifest.experts_per_peer / manifest.model.num_experts
-    experts_s = share * delta_s(ANY_EXPERT, size.trainable_experts, size.expert_delta_bytes)
-    return delta_s(DENSE, size.trainable_dense, size.dense_delta_bytes) + experts_s
-
-
-def host_round_s(manifest: Manifest) -> float:
-    """Returns the seconds that the host needs to upload `host_bytes_per_interval`."""
-    return host_bytes_per_interval(manifest) / bytes_per_s(manifest.rounds.host_uplink)
-
-
-def peer_download_s(manifest: Manifest) -> float:
-    """Returns the seconds that a peer needs to download `rounds_per_cycle` rounds of updates."""
-    num_bytes = host_bytes_per_interval(manifest) / expected_peers(manifest)
-    return num_bytes / (DOWNLOAD_UPLOAD_RATIO * bytes_per_s(manifest.rounds.up))
-
-
-def shortest_round_s(manifest: Manifest) -> float:
-    """Returns the minimum seconds between two deltas of a peer, if no peer has an open port.
-
-    The duration is limited by the configured interval, the host's uplink, the host's CPU and the
-    peers' downlinks.
-    """
-    min_interval_s = manifest.rounds.min_interval_s or MIN_ROUND_S
-    transfer_s = max(host_round_s(manifest), peer_download_s(manifest))
-    return max(min_interval_s, transfer_s, host_cpu_s(manifest))
-
-
-def round_s(manifest: Manifest) -> float:
-    """Returns the training time per round in seconds, assuming that no peer has an open port.
-
-    Returns 0 if rounds end after a fixed number of steps, as in a sync run.
-    """
-    return shortest_round_s(manifest) if manifest.rounds.min_interval_s else 0.0
-
-
 def uplink_warning(manifest: Manifest) -> str:
     """Returns a warning if the host's upload bandwidth noticeably slows down rounds, or ""."""
-    rounds = manifest.rounds
-    needed_s = host_round_s(manifest)
-    other_limits_s = max(host_cpu_s(manifest), peer_download_s(manifest))
-    possible_s = max(rounds.min_interval_s or 0.0, round(other_limits_s, 1))
+    costs = round_costs(manifest)
+    needed_s = costs.host_upload_s
+    possible_s = max(costs.peer_limit_s, costs.host_cpu_s)
     notable_s = max(possible_s + NOTABLE_DELAY_S, possible_s * NOTABLE_SPEEDUP)
-    if not rounds.min_interval_s or needed_s < notable_s:
+    # A few friends need no server for pretraining, and `show` names their bottleneck anyway.
+    is_small = manifest.is_pretraining and costs.num_peers < CROWD_SIZE
+    if manifest.is_sync or is_small or needed_s < notable_s:
         return ""
-    needed_mbit = 8 * bytes_per_s(rounds.host_uplink) * needed_s / possible_s / 1e6
+    needed_mbit = 8 * costs.host_cycle_bytes / possible_s / 1e6
+    gain = ", and more rounds give a lower loss" if manifest.is_pretraining else ""
     return (
-        f"to send each update to {expected_peers(manifest)} peers, the host's uplink needs "
-        f"{needed_mbit:,.0f} Mbit/s. With {rounds.host_uplink} (--host-upload), a peer's round "
-        f"takes {needed_s:.1f} s instead of {possible_s:g} s. Host the run on a faster link, or "
-        "have some peers open a port, so that they can forward updates"
+        f"the host's uplink of {manifest.rounds.host_uplink} (--host-upload) needs "
+        f"{needed_s:,.1f} s to send a round's update to {costs.num_peers} peers. With "
+        f"{needed_mbit:,.0f} Mbit/s, a round would take {possible_s:,.1f} s{gain}. Host the run on "
+        "a faster link, or have some peers open a port, so that they can forward updates"
     )
-
-
-def with_codecs(manifest: Manifest, deltas: CodecName, updates: CodecName | None) -> Manifest:
-    """Returns a copy of the manifest with these codecs, and with estimated sizes of its deltas."""
-    codec = manifest.codec.model_copy(update={"name": deltas, "updates": updates})
-    changed = manifest.model_copy(update={"codec": codec})
-
-    def scale(num_bytes: int, module: ModuleId) -> int:
-        new_codec = resolve(changed).codecs.for_module(module)
-        old_codec = resolve(manifest).codecs.for_module(module)
-        return round(num_bytes * _size_ratio(new_codec, old_codec))
-
-    size = manifest.model.size
-    sizes = {
-        "dense_delta_bytes": scale(size.dense_delta_bytes, DENSE),
-        "expert_delta_bytes": scale(size.expert_delta_bytes, ANY_EXPERT),
-    }
-    model = manifest.model.model_copy(update={"size": size.model_copy(update=sizes)})
-    return changed.model_copy(update={"model": model})
 
 
 def lr_warning(manifest: Manifest) -> str:

@@ -12,6 +12,7 @@ from decentra.config import Manifest
 from decentra.config.sections import MAX_COUNT
 from decentra.devices import forecast
 from decentra.devices.plan import Machine, PlanRequest, best_workload
+from decentra.devices.round_costs import RoundCosts
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import GIB
 
@@ -54,16 +55,19 @@ class RunForecast:
         return self.num_rounds * self.round_s
 
 
-def forecast_run(manifest: Manifest) -> RunForecast | None:
-    """Returns the estimate for an async pretraining run with a budget, or None otherwise."""
+def forecast_run(manifest: Manifest, costs: RoundCosts | None = None) -> RunForecast | None:
+    """Returns the estimate for an async pretraining run with a budget, or None otherwise.
+
+    `costs` defaults to those of a round with the expected peers.
+    """
     if manifest.is_sync or not manifest.is_pretraining or not manifest.stop.has_budget:
         return None
+    costs = costs or forecast.round_costs(manifest)
     step_s = gpu_step_s(manifest)
-    delta_interval_s = max(forecast.round_s(manifest), manifest.rounds.inner_steps * step_s)
-    round_s = delta_interval_s / forecast.rounds_per_cycle(manifest)
+    round_s = max(costs.cycle_s, manifest.rounds.inner_steps * step_s) / costs.rounds_per_cycle
 
     round_steps = round_s / step_s
-    round_tokens = forecast.expected_peers(manifest) * round_steps * manifest.step_tokens
+    round_tokens = costs.num_peers * round_steps * manifest.step_tokens
     num_rounds = math.ceil(manifest.stop.expected_rounds(round_tokens))
     num_tokens = round(num_rounds * round_tokens)
     num_passes = count_passes(manifest, num_tokens)
@@ -80,11 +84,12 @@ def host_traffic(manifest: Manifest) -> dict[str, float]:
     if num_rounds is None and not manifest.is_sync:
         return {}
     peer = forecast.forecast_resources(manifest)
+    costs = forecast.round_costs(manifest)
     num_rounds = min(num_rounds or 0, MAX_COUNT)
-    num_deltas = num_rounds / forecast.rounds_per_cycle(manifest)
-    update_bytes = peer.get("total_down_bytes", num_rounds * peer["down_bytes_per_round"])
-    delta_bytes = peer.get("total_up_bytes", num_deltas * peer["up_bytes_per_round"])
-    num_peers = forecast.expected_peers(manifest)
+    num_deltas = num_rounds / costs.rounds_per_cycle
+    update_bytes = peer.get("total_down_bytes", num_rounds * costs.update_bytes)
+    delta_bytes = peer.get("total_up_bytes", num_deltas * costs.delta_bytes)
+    num_peers = costs.num_peers
     return {
         "host_total_up_bytes": num_peers * (peer["first_download_bytes"] + update_bytes),
         "host_total_down_bytes": num_peers * delta_bytes,

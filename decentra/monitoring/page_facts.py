@@ -2,7 +2,13 @@
 
 from decentra.config import Manifest, RunKind
 from decentra.devices.feasibility import least_memory
-from decentra.devices.forecast import HOUR_S, forecast_resources, rounds_per_cycle
+from decentra.devices.forecast import (
+    HOUR_S,
+    busiest_round_costs,
+    describe_round_traffic,
+    describe_traffic,
+    forecast_resources,
+)
 from decentra.errors import without_invites
 from decentra.protocol.run_state import RunState
 from decentra.protocol.stages import describe_limits
@@ -82,25 +88,22 @@ def describe_needs(manifest: Manifest, state: RunState, time_left_s: float | Non
 def _describe_traffic(manifest: Manifest, state: RunState, time_left_s: float | None) -> str:
     """Returns a peer's traffic per round and per hour. Some runs only know their pace later."""
     forecast = forecast_resources(manifest)
-    up_bytes, down_bytes = forecast["up_bytes_per_round"], forecast["down_bytes_per_round"]
-    cycle_rounds = rounds_per_cycle(manifest)  # a peer sends in one of so many rounds
+    most = busiest_round_costs(manifest)
 
-    def describe(up_bytes: float, down_bytes: float) -> str:
-        return f"{format_bytes(up_bytes)} up and {format_bytes(down_bytes)} down"
+    def describe_hour(round_s: float) -> str:
+        num_rounds = HOUR_S / round_s
+        up_bytes = most.delta_bytes * num_rounds / most.rounds_per_cycle
+        return f"at most {describe_traffic(up_bytes, most.update_bytes * num_rounds)} per hour"
 
-    def describe_hour(num_rounds: float) -> str:
-        return f"{describe(up_bytes * num_rounds / cycle_rounds, down_bytes * num_rounds)} per hour"
-
-    parts = [f"{describe(up_bytes, down_bytes)} per round"]
+    parts = [describe_round_traffic(manifest)]
     num_rounds_left = state.estimate_rounds_left()
-    if "up_mb_per_hour" in forecast:
-        num_deltas = 1e6 * forecast["up_mb_per_hour"] / max(1, up_bytes)
-        parts.append(f"at most {describe_hour(num_deltas * cycle_rounds)}")
-    elif time_left_s and num_rounds_left:
-        parts.append(f"{describe_hour(num_rounds_left * HOUR_S / time_left_s)} at the current pace")
+    if time_left_s and num_rounds_left:
+        parts.append(f"{describe_hour(time_left_s / num_rounds_left)} at the current pace")
+    elif most.min_interval_s:
+        parts.append(describe_hour(most.min_interval_s / most.rounds_per_cycle))
     else:
         parts.append("the traffic per hour depends on how fast the peers train")
     if "total_up_bytes" in forecast:
-        total = describe(forecast["total_up_bytes"], forecast["total_down_bytes"])
+        total = describe_traffic(forecast["total_up_bytes"], forecast["total_down_bytes"])
         parts.append(f"{total} in the whole run")
     return "; ".join(parts)

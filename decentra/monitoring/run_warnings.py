@@ -6,7 +6,6 @@ from operator import itemgetter
 from typing import Literal
 
 from decentra.config import Manifest
-from decentra.config.sections import MIN_PRETRAINING_ROUNDS
 from decentra.config.sft import MEASURED_ROUND_STEPS
 from decentra.config.stages import few_rounds_warning
 from decentra.monitoring.peer_reports import current_members
@@ -27,8 +26,7 @@ def short_run_warning(manifest: Manifest, state: RunState) -> str:
     is_planned = state.rules.stages.can_change and manifest.is_pretraining and not state.staged
     if not (is_planned and state.progress and state.num_rounds) or state.is_stopping:
         return ""
-    num_rounds = round(state.num_rounds / state.progress)
-    return few_rounds_warning(num_rounds) if num_rounds < MIN_PRETRAINING_ROUNDS else ""
+    return few_rounds_warning(round(state.num_rounds / state.progress), manifest.stop)
 
 
 def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from decentra.config import Manifest, manifest_from_bytes
+from decentra.config import Manifest, manifest_from_bytes, merge_settings
 from decentra.config.formats import IMPLIED
 from decentra.config.resolve import resolve
 from decentra.deltas.compression.packet import fingerprint
@@ -32,12 +32,13 @@ def resolved(manifest: Manifest) -> dict[str, object]:
 
 @pytest.fixture
 def other_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
-    arguments = {"per_device_train_batch_size": 3, "weight_decay": 0.5}
-    monkeypatch.setattr(defaults, "TRAINER_ARGUMENTS", defaults.TRAINER_ARGUMENTS | arguments)
-    monkeypatch.setattr(defaults, "DEFAULT_LR_DECAY", 0.7)
-    monkeypatch.setattr(defaults, "DEFAULT_LR_FLOOR", 0.01)
-    monkeypatch.setattr(defaults, "DEFAULT_SYNC_ROUNDS", 7)
-    monkeypatch.setattr(defaults, "MIN_EPOCH_STEPS", 2)
+    changes = {
+        "sft": {"per_device_train_batch_size": 3, "weight_decay": 0.5},
+        "inner": {"lr_decay": 0.7, "lr_floor": 0.01, "min_epoch_steps": 2},
+        "stop": {"rounds": 7},
+    }
+    presets = {kind: merge_settings(preset, changes) for kind, preset in defaults.PRESETS.items()}
+    monkeypatch.setattr(defaults, "PRESETS", presets)
 
 
 @pytest.mark.usefixtures("other_defaults")

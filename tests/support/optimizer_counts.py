@@ -7,28 +7,29 @@ attention. Each tensor operation that is no view counts as a kernel launch; see 
 
 import math
 import tomllib
+import warnings
 from collections import Counter
 from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
-from decentra.config import Manifest, merge_settings
-from decentra.config.sections import MIN_PRETRAINING_ROUNDS
-from decentra.devices.forecast import round_s
+from decentra.config import Manifest
+from decentra.devices.forecast import FLOPS_PER_TOKEN_AND_PARAMETER
 from decentra.devices.plan import PlanRequest, plan_device
-from decentra.devices.round_defaults import with_round_defaults
 from decentra.models.building import META, build_empty
 from decentra.models.moe.experts import expert_layers, unfreeze_experts
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.moe.grouped import Tiles
-from decentra.models.optimizer import count_muon_flops, make_optimizer
+from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import make_config, training_loss
-from decentra.runs.creating import scaling
+from decentra.runs.creating.recipe import create_run
 from tests.support.command_line import REPOSITORY
 from tests.support.operation_counts import GAMING_PC, Counting
-from tests.support.pretraining import describe_run, scratch_manifest
+from tests.support.tokenizer import train_tokenizer
 from tests.support.training import ARGUMENTS, as_batch
 
 RECIPE = tomllib.loads((REPOSITORY / "peers/fineweb-edu.toml").read_text())
@@ -51,24 +52,17 @@ class LaunchCounting(Counting):
         return super().__torch_dispatch__(function, types, args, kwargs)
 
 
-def recipe_manifest(num_peers: int) -> tuple[Manifest, scaling.ModelScale]:
-    """Returns the recipe's run with the batch size that `init` derives for a public dataset."""
-    settings = RECIPE | {"model": {"config": CONFIG}, "stop": {"peers": num_peers}}
-    draft, layout = describe_run(scratch_manifest(settings))
-    draft = with_round_defaults(draft, layout)
-    size = draft.model.size
-    num_parameters = size.dense_parameters + size.expert_parameters
-    scale = scaling.ModelScale(
-        num_parameters,
-        size.active_parameters,
-        CONFIG["max_position_embeddings"],
-        count_muon_flops(layout.shapes),
-    )
-    tokens = scaling.TOKENS_PER_PARAMETER * num_parameters
-    budget = {"tokens": tokens, "min_rounds": MIN_PRETRAINING_ROUNDS}
-    draft = Manifest(**merge_settings(draft.model_dump() | {"sft": {}}, {"stop": budget}))
-    derived = scaling.pretraining_settings(scale, draft, round_s(draft))
-    return Manifest(**merge_settings(draft.model_dump(), derived)), scale
+@cache
+def recipe_manifest(num_peers: int) -> Manifest:
+    """Returns the recipe's run with the batch size that `init` derives."""
+    path = REPOSITORY / "peers/fineweb-edu.toml"
+    with TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"):
+        tokenizer = Path(folder, "tokenizer.json")
+        tokenizer.write_text(train_tokenizer())
+        settings = {"model": {"config": CONFIG}, "stop": {"peers": num_peers}}
+        return create_run(
+            Path(folder, "run"), tokenizer=tokenizer, rules=path, settings=settings, dry_run=True
+        )
 
 
 @cache
@@ -94,8 +88,9 @@ def count_operations() -> tuple[Counter[str], Counter[str]]:
 
 def measure(num_peers: int) -> dict[str, float]:
     """Returns the optimizer's counts, and their ratios to those of the rest of a step."""
-    manifest, scale = recipe_manifest(num_peers)
+    manifest = recipe_manifest(num_peers)
     size = manifest.model.size
+    token_flops = FLOPS_PER_TOKEN_AND_PARAMETER * size.active_parameters
     attention_flops = 12 * size.num_layers * size.hidden_size * manifest.max_length
     plan = plan_device(GAMING_PC, manifest, PlanRequest())
     num_micro_batches = math.ceil(manifest.step_tokens / plan.workload.step_tokens)
@@ -107,9 +102,7 @@ def measure(num_peers: int) -> dict[str, float]:
         "flops": step["flops"],
         "launches": step["ops"],
         "waits": step["waits"],
-        "added_flops": round(added_per_token / (scale.flops_per_token + attention_flops), 4),
-        "added_flops_causal": round(
-            added_per_token / (scale.flops_per_token + attention_flops / 2), 4
-        ),
+        "added_flops": round(added_per_token / (token_flops + attention_flops), 4),
+        "added_flops_causal": round(added_per_token / (token_flops + attention_flops / 2), 4),
         "added_launches": round(step["ops"] / (num_micro_batches * micro_batch["ops"]), 4),
     }

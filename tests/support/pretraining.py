@@ -37,12 +37,12 @@ DOMAINS = ("code", "prose", "headers", "math")
 
 def scratch_manifest(settings: Mapping[str, Any]) -> Manifest:
     """Returns a manifest with these tables, and the training settings of a run from scratch."""
-    chosen_codec = Manifest(name="rules", codec=settings.get("codec", {}))
+    preset = defaults.get_preset(defaults.Task.PRETRAINING, "async", settings)
     usual = {
         "sft": SFT_ARGUMENTS | {"learning_rate": MUON_LR_FACTOR * SFT_ARGUMENTS["learning_rate"]},
         "inner": {"optimizer": "muon"},
-        "outer": {"optimizer": defaults.PRETRAINING_OUTER_OPTIMIZER},
-        "codec": defaults.pretraining_codec(chosen_codec),
+        "outer": defaults.ASYNC_PRETRAINING["outer"],
+        "codec": preset.get("codec", {}),
     }
     return parse_config(Manifest, merge_settings(usual, settings), "settings")
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from transformers import AutoConfig
 
-from decentra.config import ADAPTER, Manifest, merge_settings
+from decentra.config import ADAPTER, Manifest
 from decentra.devices.forecast import DEFAULT_NUM_PEERS
 from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.hf.meta_model import build_meta_model
@@ -74,7 +74,7 @@ def adapter_run(name: str) -> Manifest:
         model={"is_pretrained": True, "has_new_adapter": True},
         placement={"num_shares": DEFAULT_NUM_PEERS},
         files={ADAPTER: ()},
-        **merge_settings(defaults.SYNC_ADAPTER, {"stop": {"epochs": defaults.EPOCHS}}),
+        **defaults.PRESETS[defaults.Task.ADAPTER, "sync"],
     )
     manifest, _, layout_file = add_layout(draft, weights, measure_model_size(meta_model))
     placement = manifest.placement.model_copy(

@@ -72,6 +72,8 @@ def defaults_of(kind: str) -> FlatSettings:
         manifest = run.manifest()
         written = tomllib.loads(run.toml.read_text())
         rules = {name: written[name] for name in SECTIONS if name in written}
+        for key in ("min_interval_s", "max_senders"):  # These follow from a benchmark's own model.
+            rules["rounds"].pop(key, None)
         if manifest.is_adapter:
             adapter = json.loads(b"".join(map(run.read_initial_blob, manifest.files[ADAPTER])))
             rules["lora"] = {"rank": adapter["r"], "alpha": adapter["lora_alpha"]}

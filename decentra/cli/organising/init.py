@@ -40,10 +40,9 @@ lazy from decentra.config.manifest import MODE_DESCRIPTIONS
 lazy from decentra.config.resolve import resolve
 lazy from decentra.devices.feasibility import find_problems
 lazy from decentra.devices.footprint import is_large
-lazy from decentra.devices.forecast import forecast_resources, lr_warning
+lazy from decentra.devices.forecast import forecast_resources, lr_warning, uplink_warning
 lazy from decentra.protocol.placement import num_needed_members
 lazy from decentra.runs.creating.dataset_listing import list_dataset
-lazy from decentra.runs.creating.link_codecs import describe_faster_host
 lazy from decentra.runs.creating.recipe import Lora
 lazy from decentra.runs.model_names import check_base_model
 lazy from decentra.runs.removal import describe_withdrawal, withdrawal_report
@@ -237,7 +236,7 @@ def init(
         str | None,
         typer.Option(
             help="the host's upload bandwidth, such as 1gbit; default: --upload. In pretraining, a "
-            "fast host sends denser updates, which give a lower loss"
+            "fast host allows more rounds and denser updates, which give a lower loss"
         ),
     ] = None,
     host_cores: Annotated[
@@ -381,7 +380,7 @@ def _to_json(manifest: Manifest) -> dict[str, Any]:
         "update_codec": manifest.codec.updates or manifest.codec_name,
         "max_senders": manifest.rounds.max_senders,
         "num_needed_members": num_needed_members(resolve(manifest)),
-        "uplink_warning": describe_faster_host(manifest),
+        "uplink_warning": uplink_warning(manifest),
         "problems": find_problems(manifest),
         "withdrawal": withdrawal_report(manifest),
         **forecast_resources(manifest),
@@ -399,7 +398,7 @@ def _print_plan(manifest: Manifest, model: str | None) -> None:
 
 
 def _print_advice(manifest: Manifest) -> None:
-    notes = (lr_warning(manifest), describe_faster_host(manifest), patience_warning(manifest))
+    notes = (lr_warning(manifest), uplink_warning(manifest), patience_warning(manifest))
     for advice in filter(None, notes):
         print_note(advice)
 
@@ -412,7 +411,7 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
     print(f"mode {MODE_DESCRIPTIONS[manifest.mode]}")
     print(f"budget: {describe_budget(manifest)}")
     if plan := describe_plan(manifest):
-        print(f"plan: {plan}")
+        print(f"plan: {plan['plan']}")
     if traffic := describe_host_traffic(manifest):
         print(f"host's traffic: {traffic}")
     if members := describe_members(manifest):

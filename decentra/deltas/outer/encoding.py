@@ -37,7 +37,7 @@ from decentra.ids import BUFFER_MODULES, PeerId
 # Used for `nn.Module` buffers, where quantization could make a BatchNorm variance negative.
 EXACT_CODEC = "fp32"
 # Replaces a coarse codec when the error must be small, for example in the final packets of a run.
-DENSE_CODEC = "int4"
+DENSE_CODEC: Final = "int4"
 # Used for residuals and for single deltas that were scaled down. The error per block is below 1%.
 FINE_CODEC = "int8"
 # With sparser deltas from only a few trainers, the shared weights fall far behind their own.

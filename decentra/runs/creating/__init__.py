@@ -1,11 +1,12 @@
 """Creates new runs.
 
 `recipe` (for the built-in training script) and `custom` (for custom training loops) choose the
-default settings and the initial weights. `initial_checkpoint` writes the run folder.
+initial weights, and a preset from `defaults`. `planning` derives the remaining settings from the
+model and the links in one pass, and `initial_checkpoint` writes the run folder.
 
 ## Defaults
 
-`runs/creating/defaults.py` selects the outer optimizer from those in `deltas/outer/optimizers.py`:
+The presets select the outer optimizer from those in `deltas/outer/optimizers.py`:
 
 | kind of run | synchronous | asynchronous |
 |---|---|---|
@@ -19,7 +20,5 @@ weak singular directions of the step, and adds at most half of its norm
 (`deltas/outer/whitening.py`).
 
 In pretraining, the inner optimizer is Muon for hidden matrices and AdamW for the rest
-(`models/optimizer.py`, `models/muon.py`). `runs/creating/scaling.py` derives the batch size,
-learning rate and budget from the model size, and `runs/creating/link_codecs.py` chooses the codecs
-from the links. Each peer trains as many experts as fit in its memory (`devices/plan.py`).
+(`models/optimizer.py`, `models/muon.py`).
 """

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from torch import Tensor, nn
 
-from decentra.config import Manifest, ModelSize, RunKind, Settings, merge_settings, parse_config
+from decentra.config import Manifest, ModelSize, Settings
 from decentra.config.sections import FINE_TUNING_STEP
 from decentra.deltas.fragments.flatten import flatten
 from decentra.deltas.fragments.layout import get_custom_parameter_module
@@ -46,9 +46,10 @@ from decentra.models.sharing.roles import (
 )
 from decentra.models.sharing.stored import hash_tensor
 from decentra.models.sharing.tokenizer_settings import get_tokenizer_settings
-from decentra.runs.creating import defaults
+from decentra.runs.creating.defaults import Task
 from decentra.runs.creating.initial_checkpoint import InitialWeights, write_run
-from decentra.runs.creating.run_toml import parse_early_manifest, read_settings, with_mode
+from decentra.runs.creating.planning import make_request, plan_run
+from decentra.runs.creating.run_toml import read_settings
 from decentra.runs.run_dir import new_run
 from decentra.runtime import activity
 
@@ -109,28 +110,23 @@ def create_custom_run(
     options = {} if inner_steps is None else {"rounds": {"inner_steps": inner_steps}}
     is_adapter = 2 * num_trained < count_parameters(model) - num_personal
     given_settings = read_settings(run, None, options, settings or {})
-    user_settings = with_mode(given_settings, "sync", default_epochs=1)
-    early_manifest = parse_early_manifest(user_settings)
-    default_settings = (
-        defaults.adapter(num_trained, early_manifest) if is_adapter else defaults.ALL_WEIGHTS
+    request = make_request(
+        Task.CUSTOM_ADAPTER if is_adapter else Task.CUSTOM, "sync", given_settings
     )
     # transformers remembers the folder that it loaded. The script may have loaded more since.
     source = getattr(model, "name_or_path", None)
-    is_fine_tuned = bool(source) and not is_adapter and early_manifest.inner_lr is None
+    is_fine_tuned = bool(source) and not is_adapter and request.checked.inner_lr is None
     licence = read_licence(Path(source)) if source and isinstance(source, str) else None
-    merged = merge_settings(
-        default_settings,
+    request = request.with_defaults(
         {"licence": licence or UNKNOWN_LICENCE},
         {"outer": {"plausible_step": FINE_TUNING_STEP} if is_fine_tuned else {}},
-        {"kind": RunKind.CUSTOM, "placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
-        {"codec": defaults.update_codec(early_manifest, default_settings["codec"]["name"])},
-        user_settings,
+        {"placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
     )
     files = {**files, EXPORTED_TENSORS_FILE: json.dumps(saved_names).encode()}
     if source and isinstance(source, str) and Path(source, ANCESTRY_FILE).is_file():
         files = {**files, PARENTS_FILE: read_parents([], Path(source)).to_bytes()}
-    draft = parse_config(Manifest, merged, "init")
-    manifest = write_run(run, draft, weights, ModelSize(), files, given_settings)
+    plan = plan_run(request, weights, ModelSize())
+    manifest = write_run(run, plan, weights, files, given_settings)
     activity.print_line(
         f"decentra: the model's tensors: {len(roles.shared)} shared, {len(roles.frozen)} frozen, "
         f"{len(roles.personal)} personal; 'decentra show {folder}' lists them"

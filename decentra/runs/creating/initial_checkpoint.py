@@ -1,7 +1,6 @@
 """Writes a new run's initial weights, model files, key and manifest, without network access.
 
 Terms:
-    Draft: A manifest that has no digests or sizes yet.
     Layout: The mapping of trainable tensors to fragments.
     Personal tensor: A tensor that each peer keeps locally and never synchronises.
 """
@@ -12,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
+from typing import NamedTuple
 
 import safetensors.torch
 import torch
@@ -22,10 +22,10 @@ from torch import Tensor
 from decentra.config import (
     Manifest,
     ModelSize,
-    OuterSpec,
+    ModelSpec,
     RunKind,
     Settings,
-    merge_settings,
+    manifest_from_bytes,
     parse_config,
 )
 from decentra.config.resolve import resolve
@@ -35,7 +35,6 @@ from decentra.deltas.fragments.unshared import UnsharedTensors
 from decentra.deltas.fragments.vectors import as_bytes
 from decentra.devices.feasibility import find_problems
 from decentra.devices.forecast import initial_download_bytes, with_log_sizes
-from decentra.devices.round_defaults import with_round_defaults
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
 from decentra.hub.auxiliary_files import PART_BYTES, split_into_blobs
@@ -44,9 +43,7 @@ from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.protocol.messages import NO_DIGEST
 from decentra.runs.coverage import with_folder
-from decentra.runs.creating import defaults
 from decentra.runs.creating.run_toml import to_toml
-from decentra.runs.outer_optimizer import load_outer_optimizer
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.runtime import activity
 from decentra.runtime.libraries import installed_versions
@@ -118,20 +115,21 @@ def read_fragment(read: Callable[[str], Tensor], fragment: Fragment) -> Tensor:
     return flat_N
 
 
-def add_layout(
-    draft: Manifest,
-    weights: InitialWeights,
-    size: ModelSize,
-) -> tuple[Manifest, Layout, bytes]:
-    """Adds the model's fragment layout and sizes to a draft manifest, without writing any files.
+class Plan(NamedTuple):
+    """A run before it is written. Its manifest lists the fragments, but has no digests for them."""
 
-    Returns:
-        A tuple of the updated manifest, the layout, and the serialized layout file.
+    manifest: Manifest
+    layout: Layout
+    layout_file: bytes
+
+
+def add_layout(manifest: Manifest, weights: InitialWeights, size: ModelSize) -> Plan:
+    """Adds the model's fragments and sizes to a manifest, without writing any files.
 
     Raises:
         ConfigError: If the settings are incompatible with the model.
     """
-    if not draft.is_from_scratch and draft.model.config:
+    if not manifest.is_from_scratch and manifest.model.config:
         raise ConfigError(
             "init: model.config is for runs from scratch; it cannot modify this model"
         )
@@ -139,15 +137,18 @@ def add_layout(
     layout_file = pack_layout(
         tensors, weights.frozen_samples, weights.model_settings, weights.unshared
     )
-
-    raw = draft.model_dump()
-    raw["model"]["layout"] = compute_digest(layout_file)
-    raw["model"]["num_experts"] = weights.num_experts
-    # Count all parameters as dense here. `with_log_sizes` separates out the expert parameters.
-    raw["model"]["size"] = size.model_dump() | {"trainable_dense": weights.num_parameters}
-    manifest = parse_config(Manifest, raw, "init")
+    fields = manifest.model.model_dump() | {
+        "layout": compute_digest(layout_file),
+        "num_experts": weights.num_experts,
+        # Count all parameters as dense here. `with_log_sizes` separates out the expert parameters.
+        "size": size.model_dump() | {"trainable_dense": weights.num_parameters},
+    }
+    model = parse_config(ModelSpec, fields, "init: model")
+    manifest = manifest.model_copy(update={"model": model})
     layout = unpack_layout(layout_file, resolve(manifest))
-    return with_log_sizes(manifest, layout), layout, layout_file
+    fragments = {fragment.id: NO_DIGEST for fragment in layout.fragments}
+    manifest = manifest.model_copy(update={"initial_checkpoint": fragments})
+    return Plan(with_log_sizes(manifest, layout), layout, layout_file)
 
 
 # ---------------------------------------------------------------- Writing the run folder
@@ -197,9 +198,8 @@ class _CheckpointWriter:
 @activity.step("writing the run's files")
 def write_run(
     run: RunDir,
-    draft: Manifest,
+    plan: Plan,
     weights: InitialWeights,
-    size: ModelSize,
     files: Mapping[str, bytes | Path],
     user_settings: Settings,
     *,
@@ -209,9 +209,8 @@ def write_run(
 
     Args:
         run: The run's folder, as returned by `new_run`.
-        draft: The draft manifest, without digests and sizes.
+        plan: The result of `plan_run`.
         weights: The initial weights.
-        size: The model size.
         files: The files that peers download with the model. Maps each file name to its contents
             or to a local path.
         user_settings: The organiser's settings, as returned by `read_settings`.
@@ -219,9 +218,6 @@ def write_run(
 
     Returns:
         The final manifest.
-
-    Raises:
-        ConfigError: If the settings are incompatible with the model. No files are written.
     """
     small_files = {}
     large_files = {}
@@ -236,57 +232,43 @@ def write_run(
     if weights.others:
         file_sizes[FROZEN_WEIGHTS_FILE] = sum(tensor.nbytes for tensor in weights.others.values())
     names = dict.fromkeys(file_sizes, ())
-    draft = draft.model_copy(update={"files": names, "file_sizes": file_sizes})
-    draft = _record_defaults(draft)
-    has_dense_model = draft.model.is_pretrained and weights.num_experts == 1
-    draft = _complete_outer(draft, is_dense_adapter=has_dense_model and draft.is_adapter)
-    manifest, layout, layout_file = add_layout(draft, weights, size)
-    planned = make_planning_manifest(manifest, layout)
+    manifest = plan.manifest.model_copy(update={"files": names, "file_sizes": file_sizes})
     if manifest.kind is RunKind.RECIPE:
-        _print_problems(run, planned)
+        _print_problems(run, manifest)
     if dry_run:
-        return planned
-    check_free_disk(run.root, initial_download_bytes(planned), "writing the initial weights")
-    weights.vector(layout.fragments[0])  # Fail before writing if the weights cannot be read.
+        return manifest
+    check_free_disk(run.root, initial_download_bytes(manifest), "writing the initial weights")
+    weights.vector(plan.layout.fragments[0])  # Fail before writing if the weights cannot be read.
 
     run.root.mkdir(parents=True, exist_ok=True)
     if not run.toml.exists():
         run.toml.write_text(to_toml(manifest, user_settings), encoding="utf-8")
     writer = _CheckpointWriter(run)
     initial_checkpoint = {}
-    for fragment in _with_progress_bar(layout):
+    for fragment in _with_progress_bar(plan.layout):
         initial_checkpoint[fragment.id] = writer.add_blob(as_bytes(weights.vector(fragment)))
-    writer.add_blob(layout_file)
+    writer.add_blob(plan.layout_file)
     writer.add_small_files(small_files)
     for name, path in large_files.items():
         writer.add_large_file(name, path)
     if weights.others:
         writer.add_frozen_tensors(weights.others)
 
-    raw = with_round_defaults(manifest, layout).model_dump()
-    raw["nonce"] = secrets.randbits(NONCE_BITS)
-    raw["initial_checkpoint"] = initial_checkpoint
-    raw["libraries"] = installed_versions()
-    raw["files"] = writer.file_parts
-    raw["file_sizes"] = writer.file_sizes
-    manifest = parse_config(Manifest, raw, "init")
+    written = {
+        "nonce": secrets.randbits(NONCE_BITS),
+        "initial_checkpoint": initial_checkpoint,
+        "libraries": installed_versions(),
+        "files": writer.file_parts,
+        "file_sizes": writer.file_sizes,
+    }
+    data = manifest.model_copy(update=written).to_bytes()
+    manifest = manifest_from_bytes(data, "init")  # Check that peers can read it.
     _write_gitignore(run)
     if not run.run_key_file.exists():
         save_key(run.run_key_file, Keypair.generate())
     # Write the manifest last, because its presence marks the folder as a complete run.
-    Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
+    Folder(run.root).replace(MANIFEST_FILE, data)
     return manifest
-
-
-def make_planning_manifest(draft: Manifest, layout: Layout) -> Manifest:
-    """Returns a manifest for resource estimates, with fragment IDs and default round settings."""
-    return with_round_defaults(with_fragment_ids(draft, layout), layout)
-
-
-def with_fragment_ids(draft: Manifest, layout: Layout) -> Manifest:
-    """Returns a manifest that lists its fragments, although their digests are not known yet."""
-    fragments = {fragment.id: NO_DIGEST for fragment in layout.fragments}
-    return draft.model_copy(update={"initial_checkpoint": fragments})
 
 
 def _print_problems(run: RunDir, planned: Manifest) -> None:
@@ -300,30 +282,6 @@ def _write_gitignore(run: RunDir) -> None:
     if not ignore_file.exists():
         private = (run.run_key_file, run.host, run.initial_checkpoint)
         ignore_file.write_text("".join(f"/{path.name}\n" for path in private))
-
-
-def _record_defaults(draft: Manifest) -> Manifest:
-    """Returns the draft with a value for each setting, so that no later default can change it."""
-    explicit_settings = draft.model_dump(exclude_unset=True, exclude_none=True)
-    return parse_config(
-        Manifest, merge_settings(defaults.remaining_settings(draft), explicit_settings), "init"
-    )
-
-
-def _complete_outer(draft: Manifest, *, is_dense_adapter: bool) -> Manifest:
-    """Returns the draft with all outer optimizer defaults set explicitly.
-
-    This prevents later changes to the optimizer's defaults from affecting an existing run.
-    """
-    default_settings = defaults.outer_optimizer(draft, is_dense_adapter=is_dense_adapter)
-    outer = draft.outer.model_dump(exclude_unset=True)
-    if outer.get("optimizer") in (None, default_settings["optimizer"]):
-        outer = {**default_settings, **outer}
-    draft = draft.model_copy(update={"outer": parse_config(OuterSpec, outer, "init")})
-    options = load_outer_optimizer(draft).model_dump()
-    outer["lr"] = options.pop("lr")
-    outer["options"] = options
-    return draft.model_copy(update={"outer": parse_config(OuterSpec, outer, "init")})
 
 
 def _with_progress_bar(layout: Layout) -> Iterable[Fragment]:

@@ -1,7 +1,7 @@
 """Creates a recipe run, which peers train with the built-in training script of `decentra join`.
 
-`create_run` resolves all settings and stores them in the manifest. A recipe run is defined by three
-choices:
+`create_run` opens the model, and has `planning` resolve all settings. A recipe run is defined by
+three choices:
 
 | choice | values | manifest fields |
 |---|---|---|
@@ -15,8 +15,8 @@ assigned to a peer permanently. Movable experts are reassigned when a peer leave
 The pretraining defaults (`is_pretraining`) apply to training from scratch, and to training the full
 weights on a public plain-text dataset. All other runs use the fine-tuning defaults.
 
-Settings are merged in this order, from lowest to highest priority: `defaults`, a run.toml file, the
-function arguments, and `settings`.
+Settings are merged in this order, from lowest to highest priority: the preset, the plan, a run.toml
+file, the function arguments, and `settings`.
 """
 
 import json
@@ -35,7 +35,7 @@ import torch
 lazy from peft import LoraConfig
 lazy from transformers import PreTrainedConfig
 
-from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
+from decentra.config import ADAPTER, DatasetSpec, Manifest, ModelSize, Settings, parse_config
 from decentra.config.dataset import NUM_SEEDS
 from decentra.config.sections import PlacementSpec
 from decentra.data.held_out import decode_held_out
@@ -55,23 +55,29 @@ from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.ancestry.folders import read_parents
 from decentra.models.checkpoints import CheckpointReader, tensor_shapes
 from decentra.models.hf import adapter_config, pretrained
-from decentra.models.hf.architecture import limit_length
+from decentra.models.hf.architecture import count_positions, limit_length
 from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
 from decentra.models.hf.checkpoint_format import describe_format
 from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.hf.row_arguments import read_row_arguments
 from decentra.models.hf.saved_tensors import list_saved_tensors
 from decentra.models.hf.tokenizer import load_tokenizer
+from decentra.models.optimizer import count_muon_flops
 from decentra.models.sharing.tensors import shared_tensors
 from decentra.models.sharing.tokenizer_settings import NO_TEMPLATE, get_tokenizer_settings
 from decentra.models.size import find_unsplittable_reason, measure_model_size
 from decentra.runs.chats import CHAT_HINTS, check_allows_chats
-from decentra.runs.creating import defaults
+from decentra.runs.creating.adapter_settings import (
+    default_rank,
+    dense_adapter_lr,
+    expert_adapter_lr,
+)
 from decentra.runs.creating.dataset_rows import read_held_out_file
+from decentra.runs.creating.defaults import Task
 from decentra.runs.creating.initial_adapter import InitialAdapter, open_adapter
 from decentra.runs.creating.initial_checkpoint import (
     InitialWeights,
-    add_layout,
+    Plan,
     read_fragment,
     write_run,
 )
@@ -87,10 +93,10 @@ from decentra.runs.creating.initial_weights import (
     random_weights,
     sample_base_model,
 )
-from decentra.runs.creating.pretraining_plan import pretraining_defaults
+from decentra.runs.creating.planning import Request, make_request, plan_run
 from decentra.runs.creating.router_check import report_balancing
-from decentra.runs.creating.run_toml import parse_early_manifest, read_settings, with_mode
-from decentra.runs.creating.shares import choose_adapter_share
+from decentra.runs.creating.run_toml import read_settings
+from decentra.runs.creating.scaling import ModelScale
 from decentra.runs.run_dir import new_run
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runtime import activity, libraries
@@ -133,6 +139,37 @@ class Sharing:
     num_experts: int | None = None
     trains_dense: bool | None = None
     placement: Literal["owned", "movable"] | None = None
+
+
+@dataclass(frozen=True)
+class _ModelOptions:
+    """The arguments of `create_run` that describe the model."""
+
+    name: str | None
+    is_full: bool
+    lora: Lora | None
+    config_file: Path | None
+    tokenizer: str | Path | None
+    chat_template: str | None
+
+
+@dataclass(frozen=True)
+class _Model:
+    """The model of a new run.
+
+    Attributes:
+        initial: The base model, and the files that peers download.
+        trained: The adapter that the run continues to train, if any.
+        rank: The adapter's rank, or None if the run trains the full weights.
+        targets: The layers that a new adapter adapts. See `Lora`.
+        sharing: How peers divide the experts, with all defaults.
+    """
+
+    initial: InitialModel
+    trained: InitialAdapter | None
+    rank: int | None
+    targets: tuple[str, ...]
+    sharing: Sharing
 
 
 def create_run(
@@ -180,173 +217,216 @@ def create_run(
     libraries.check_supported()
     if arguments:
         check_arguments(arguments)
-    is_adapter = model is not None and not is_full
-    if lora is not None and not is_adapter:
+    sharing = sharing or Sharing()
+    settings = settings or {}
+    run = new_run(folder)
+    given = read_settings(run, rules, _sharing_settings(sharing), {"sft": arguments}, settings)
+    options = _ModelOptions(model, is_full, lora, config_file, tokenizer, chat_template)
+    request = _make_request(options, given, settings)
+
+    opened, request = _open_model(options, request, sharing)
+    with ExitStack() as open_files:
+        opened, weights = _add_weights(opened, request, open_files, dry_run=dry_run)
+        plan = _plan(opened, weights, request, settings)
+        files = _list_files(opened, plan.manifest)
+        return write_run(run, plan, weights, files, given, dry_run=dry_run)
+
+
+def _make_request(options: _ModelOptions, given: Settings, overrides: Settings) -> Request:
+    """Returns the request for the kind of run that the model and the data imply."""
+    is_pretrained = options.name is not None
+    if options.lora is not None and (options.is_full or not is_pretrained):
         raise ConfigError(
             "--lora-rank and --lora-targets apply only to an adapter on a pretrained model; pass "
             "--model without --full, or remove these options"
         )
-    sharing = sharing or Sharing()
-    settings = settings or {}
-    run = new_run(folder)
-    given_settings = read_settings(
-        run, rules, _sharing_settings(sharing), {"sft": arguments}, settings
-    )
-    user_settings = dict(given_settings)
-    if model is not None or config_file is not None:  # Ignore the model config in run.toml.
-        changes = settings.get("model", {}).get("config", {})
-        user_settings["model"] = {**user_settings["model"], "config": changes}
-    has_local_rows = model is not None and user_settings.get("dataset") is None
-    epochs = defaults.MEMORISING_EPOCHS if user_settings.get("memorise") else defaults.EPOCHS
-    user_settings = with_mode(user_settings, "sync" if has_local_rows else "async", epochs)
-    dataset = parse_early_manifest(user_settings).dataset
-    is_pretraining = model is None or (is_full and dataset is not None and dataset.is_plain_text)
-    if not is_pretraining and not parse_early_manifest(user_settings).stop.has_budget:
-        user_settings = merge_settings({"stop": {"rounds": defaults.ROUNDS}}, user_settings)
-    early_manifest = parse_early_manifest(user_settings)
+    model = {**given["model"], "is_pretrained": is_pretrained}
+    if is_pretrained or options.config_file is not None:  # Ignore the model config in run.toml.
+        model["config"] = overrides.get("model", {}).get("config", {})
+    given = {**given, "model": model}
+    if not is_pretrained:
+        return make_request(Task.PRETRAINING, "async", given)
 
-    trained = None if model is None else open_adapter(model)
-    if trained is not None:
-        _check_keeps_shape(trained, sharing, is_reshaped=is_full or lora is not None)
-        model = trained.base
-        chat_template = chat_template or trained.chat_template()
+    task = Task.ALL_WEIGHTS if options.is_full else Task.ADAPTER
+    if given.get("dataset") is None:
+        return make_request(task, "sync", given)
+    dataset = parse_config(DatasetSpec, given["dataset"], "init: dataset")
+    is_continued = options.is_full and dataset.is_plain_text
+    return make_request(Task.PRETRAINING if is_continued else task, "async", given)
 
-    if model is None:
-        values = early_manifest.model.config
-        if config_file is not None:
-            values = read_model_config(config_file, values)
-        initial = new_model(values, tokenizer, chat_template)
-        computed: Settings = {"model": {"config": values}}
-    elif config_file is not None or tokenizer is not None:
-        raise ConfigError(
-            f"{model} already has its own tokenizer and configuration; remove --tokenizer and "
-            "--config"
-        )
+
+def _open_model(
+    options: _ModelOptions, request: Request, sharing: Sharing
+) -> tuple[_Model, Request]:
+    """Returns the model without its weights, and the request with the settings that identify it."""
+    trained = None
+    if options.name is None:
+        values = request.checked.model.config
+        if options.config_file is not None:
+            values = read_model_config(options.config_file, values)
+        initial = new_model(values, options.tokenizer, options.chat_template)
+        identity: Settings = {"model": {"config": values}}
     else:
-        initial = open_pretrained(model, is_full=is_full, chat_template=chat_template)
-        computed = {
-            "model": {"is_pretrained": True, "has_new_adapter": is_adapter and trained is None},
+        initial, trained = _open_checkpoint(options.name, options, sharing)
+        is_adapter = request.task is Task.ADAPTER
+        identity = {
+            "model": {"has_new_adapter": is_adapter and trained is None},
             "hub": initial.hub if is_adapter else None,
         }
-    if initial.folder is not None:
-        previous = initial.folder if trained is None else trained.folder
-        user_settings = _with_recorded_arguments(user_settings, previous, is_pretraining)
-        early_manifest = parse_early_manifest(user_settings)
-    lora = lora or Lora()
+
+    lora = options.lora or Lora()
+    rank = lora.rank if trained is None else trained.lora_config().r
+    is_new_adapter = request.task is Task.ADAPTER and trained is None
+    if is_new_adapter and rank is None:
+        rank = default_rank(initial.config, lora.targets, request.checked)
     # Without a shared attention adapter, the peer with the most data dominates the model and the
     # other peers' topics are underfitted.
-    prefers_dense = is_adapter and trained is None and not lora.targets and early_manifest.is_sync
+    prefers_dense = is_new_adapter and not lora.targets and request.checked.is_sync
     sharing = _complete_sharing(
-        sharing, initial, trained, prefers_dense=prefers_dense, is_pretraining=is_pretraining
+        sharing,
+        initial,
+        trained,
+        prefers_dense=prefers_dense,
+        is_pretraining=request.task is Task.PRETRAINING,
     )
-    if sharing.placement == "owned" and sharing.num_peers is not None:
-        owned = {"placement": {"num_shares": sharing.num_peers}}
-        user_settings = merge_settings(user_settings, owned, settings)
-    if sharing.placement is not None:  # Also apply placement settings from run.toml and `--set`.
-        placement = parse_config(PlacementSpec, user_settings["placement"], "init: placement")
-        num_peers = placement.num_shares or early_manifest.stop.peers
-        sharing = replace(sharing, num_peers=num_peers, num_experts=placement.experts_per_peer)
+    return _Model(initial, trained, rank, lora.targets, sharing), request.with_overrides(identity)
 
-    rank = lora.rank if trained is None else trained.lora_config().r
-    if rank is None and is_adapter:
-        rank = default_rank(initial.config, lora.targets, early_manifest)
 
-    with ExitStack() as open_files:
-        if trained is not None:
-            initial, weights = _add_trained_adapter(initial, trained)
-        elif rank is not None:
-            initial, weights = _add_new_adapter(initial, rank, lora.targets, sharing)
-        elif model is None:
-            weights = random_weights(initial.config, early_manifest.seed)
-        elif dry_run:
-            weights = _unread_weights(initial.config, sharing)
-        else:
-            initial, weights = _open_weights(initial, sharing, open_files)
-        meta_model = build_meta_model(initial.config)
-        size = measure_model_size(meta_model, with_experts=sharing.placement is not None)
-        if is_pretraining:
-            shares = _placement_defaults(sharing, weights)
-            if sharing.placement == "movable" and sharing.num_experts is None:
-                shares = {"fills_memory": True}
-            default_settings = pretraining_defaults(
-                initial.config, weights, size, shares, merge_settings(user_settings, computed)
-            )
-        else:
-            has_common_adapter = is_adapter and DENSE in weights.modules.values()
-            is_share_open = sharing.placement is not None and sharing.num_experts is None
-            if early_manifest.is_sync and has_common_adapter and is_share_open:
-                sharing = _with_largest_share(
-                    sharing, weights, size, merge_settings(user_settings, computed)
-                )
-            default_settings = _finetuning_defaults(weights, size, sharing, early_manifest, rank)
-        # The base model's licence applies to derived models.
-        parents = filter(None, [initial.folder, None if trained is None else trained.folder])
-        licence = read_licence(*parents) or UNKNOWN_LICENCE
-        default_settings = merge_settings(default_settings, {"licence": licence})
-        if sharing.placement is not None and (is_adapter or not sharing.trains_dense):
-            default_settings["sft"]["router_aux_loss_coef"] = (
-                0.0  # A frozen router cannot be load-balanced.
-            )
-        elif not is_adapter:
-            report_balancing(meta_model)
-        if trained is not None:
-            default_settings["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
-        if early_manifest.is_sync and is_adapter:
-            default_settings = merge_settings(default_settings, {"inner": {"replay": True}})
-        if dataset is not None:
-            default_settings = merge_settings(
-                default_settings, {"dataset": {"seed": secrets.randbelow(NUM_SEEDS)}}
-            )
-        if "epochs" in given_settings.get(
-            "stop", {}
-        ):  # An explicit number of epochs is obeyed exactly.
-            default_settings = merge_settings(default_settings, {"inner": {"min_epoch_steps": 1}})
-        if is_pretraining and "max_length" not in given_settings.get("sft", {}):
-            default_settings = merge_settings(default_settings, {"truncate_rows": False})
-        has_frozen_head = is_adapter or not sharing.trains_dense
-        if has_frozen_head and "allow_chats" not in given_settings:
-            default_settings = merge_settings(default_settings, _chat_settings(initial))
-        merged = merge_settings(
-            {"sft": {"max_length": None}}, default_settings, user_settings, computed
+def _open_checkpoint(
+    name: str, options: _ModelOptions, sharing: Sharing
+) -> tuple[InitialModel, InitialAdapter | None]:
+    """Returns a pretrained model, or an adapter with its base model."""
+    chat_template = options.chat_template
+    trained = open_adapter(name)
+    if trained is not None:
+        _check_keeps_shape(trained, sharing, is_reshaped=options.is_full or bool(options.lora))
+        name = trained.base
+        chat_template = chat_template or trained.chat_template()
+    if options.config_file is not None or options.tokenizer is not None:
+        raise ConfigError(
+            f"{name} already has its own tokenizer and configuration; remove --tokenizer and "
+            "--config"
         )
-        if merged["sft"]["max_length"] is not None:
-            merged["sft"] = limit_length(initial.config, merged["sft"])
-        draft = parse_config(Manifest, merged, "init")
-        _check_bits(draft.model.bits, size, is_adapter=is_adapter)
-        _warn_few_experts(draft, weights.num_experts, sharing)
-        files = dict(initial.files)
-        if initial.folder is not None:
-            adapters = [] if trained is None else [trained.folder]
-            files[PARENTS_FILE] = read_parents(adapters, initial.folder).to_bytes()
-        if draft.dataset is not None:
-            files[HELD_OUT_FILE] = held_out_file = read_held_out_file(draft.dataset)
-            if any(row.is_chat for row in decode_held_out(held_out_file)):
-                check_allows_chats(draft)
-        weights = replace(
-            weights, model_settings={**weights.model_settings, **_describe_tokenizer(files)}
+    return open_pretrained(name, is_full=options.is_full, chat_template=chat_template), trained
+
+
+def _add_weights(
+    model: _Model, request: Request, open_files: ExitStack, *, dry_run: bool
+) -> tuple[_Model, InitialWeights]:
+    """Returns the initial weights, and the model with the files that describe them."""
+    initial = model.initial
+    if model.trained is not None:
+        initial, weights = _add_trained_adapter(initial, model.trained)
+    elif model.rank is not None:
+        initial, weights = _add_new_adapter(initial, model.rank, model.targets, model.sharing)
+    elif initial.folder is None:
+        weights = random_weights(initial.config, request.checked.seed)
+    elif dry_run:
+        weights = _unread_weights(initial.config, model.sharing)
+    else:
+        initial, weights = _open_weights(initial, model.sharing, open_files)
+    model_settings = {**weights.model_settings, **_describe_tokenizer(initial.files)}
+    return replace(model, initial=initial), replace(weights, model_settings=model_settings)
+
+
+def _plan(model: _Model, weights: InitialWeights, request: Request, overrides: Settings) -> Plan:
+    """Adds the defaults that come with the model, and plans the run."""
+    config = model.initial.config
+    meta_model = build_meta_model(config)
+    size = measure_model_size(meta_model, with_experts=model.sharing.placement is not None)
+    _check_bits(request.checked.model.bits, size, is_adapter=model.rank is not None)
+    if model.rank is None and model.sharing.trains_dense:
+        report_balancing(meta_model)
+
+    request = _with_placement(request, model.sharing, weights.num_experts, overrides)
+    request = request.with_defaults(_model_defaults(model, request))
+    if model.rank is not None:
+        learning_rate = _adapter_lr(model, model.rank, weights, size, request)
+        request = request.with_defaults({"sft": {"learning_rate": learning_rate}})
+    if length := request.merge()["sft"]["max_length"]:
+        request = request.with_overrides({"sft": limit_length(config, {"max_length": length})})
+
+    scale = None
+    if request.task is Task.PRETRAINING:
+        scale = ModelScale(
+            num_parameters=size.dense_parameters + size.expert_parameters,
+            num_active_parameters=size.active_parameters,
+            num_positions=count_positions(config),
+            muon_flops=count_muon_flops(weights.shapes),
         )
-        return write_run(run, draft, weights, size, files, given_settings, dry_run=dry_run)
+    return plan_run(request, weights, size, scale)
 
 
-def _with_recorded_arguments(
-    settings: Settings, previous: Path, is_pretraining: bool
-) -> dict[str, Any]:
-    """Adds the arguments with which the previous version read its rows, unless others are given.
+def _list_files(model: _Model, manifest: Manifest) -> dict[str, bytes | Path]:
+    """Returns the files that peers download: the model's, its ancestry and the held-out rows."""
+    files = dict(model.initial.files)
+    if model.initial.folder is not None:
+        adapters = [] if model.trained is None else [model.trained.folder]
+        files[PARENTS_FILE] = read_parents(adapters, model.initial.folder).to_bytes()
+    if manifest.dataset is not None:
+        files[HELD_OUT_FILE] = held_out_file = read_held_out_file(manifest.dataset)
+        if any(row.is_chat for row in decode_held_out(held_out_file)):
+            check_allows_chats(manifest)
+    return files
+
+
+# ---------------------------------------------------------------- defaults from the model
+
+
+def _model_defaults(model: _Model, request: Request) -> Settings:
+    """Returns the defaults that follow from the model and its history, whatever the links."""
+    is_pretraining = request.task is Task.PRETRAINING
+    adapter_folder = None if model.trained is None else model.trained.folder
+    folders = list(filter(None, [model.initial.folder, adapter_folder]))
+    # The base model's licence applies to derived models.
+    settings: dict[str, Any] = {"licence": read_licence(*folders) or UNKNOWN_LICENCE, "sft": {}}
+    if folders:
+        settings["sft"] = _inherit_arguments(request.given["sft"], folders[-1], is_pretraining)
+    has_frozen_layers = model.rank is not None or not model.sharing.trains_dense
+    if has_frozen_layers and model.sharing.placement is not None:
+        settings["sft"]["router_aux_loss_coef"] = 0.0  # A frozen router cannot be load-balanced.
+    if has_frozen_layers and "allow_chats" not in request.given:
+        settings |= _chat_settings(model.initial)
+    if is_pretraining and "max_length" not in request.given["sft"]:
+        settings["truncate_rows"] = False
+    if request.checked.dataset is not None:
+        settings["dataset"] = {"seed": secrets.randbelow(NUM_SEEDS)}
+    return settings
+
+
+def _adapter_lr(
+    model: _Model, rank: int, weights: InitialWeights, size: ModelSize, request: Request
+) -> float:
+    is_sync = request.checked.is_sync
+    if model.sharing.placement is None:
+        learning_rate = dense_adapter_lr(size.hidden_size, is_sync=is_sync)
+    else:
+        placement = request.merge()["placement"]
+        num_owned = placement.get("experts_per_peer")
+        share = num_owned / weights.num_experts if num_owned else 1 / placement["num_shares"]
+        trains_dense = DENSE in weights.modules.values()
+        learning_rate = expert_adapter_lr(
+            size.hidden_size, rank, share, trains_dense=trains_dense, is_sync=is_sync
+        )
+    return learning_rate / max(1.0, model.trained.relative_scale if model.trained else 1.0)
+
+
+def _inherit_arguments(given: Settings, previous: Path, is_pretraining: bool) -> dict[str, Any]:
+    """Returns the arguments with which the previous version read its rows, apart from `given`.
 
     Otherwise the next version would train on other tokens, and its losses would not be comparable.
     Fine-tuning does not take them from pretraining, whose window length would truncate chats.
     """
     recorded = read_row_arguments(previous)
     recorded.pop("truncation_mode", None)  # a run cannot set it
-    given = settings.get("sft") or {}
     inherited = {
         key: value for key, value in recorded.items() if value is not None and key not in given
     }
     if not inherited or _was_pretrained_last(previous) != is_pretraining:
-        return dict(settings)
+        return {}
     options = " ".join(f"--sft {key}={json.dumps(value)}" for key, value in inherited.items())
     activity.print_line(f"as in the previous version, the run uses {options}")
-    return merge_settings({"sft": inherited}, settings)
+    return inherited
 
 
 def _was_pretrained_last(model: Path) -> bool:
@@ -447,60 +527,43 @@ def _complete_sharing(
     return replace(sharing, trains_dense=True)
 
 
-def _with_largest_share(
-    sharing: Sharing, weights: InitialWeights, size: ModelSize, user_settings: Settings
-) -> Sharing:
-    """Returns `sharing` with the expert count from `choose_adapter_share`, and prints why."""
-    even_settings = merge_settings(
-        {"placement": _placement_defaults(sharing, weights)}, user_settings
-    )
-    manifest, _, _ = add_layout(parse_config(Manifest, even_settings, "init"), weights, size)
-    num_experts, reason = choose_adapter_share(manifest)
-    if reason:
-        activity.print_line(reason)
-    return replace(sharing, num_experts=num_experts)
+def _with_placement(
+    request: Request, sharing: Sharing, num_experts: int, overrides: Settings
+) -> Request:
+    """Returns the request with an even split of the experts, or with as many as fit in memory."""
+    if sharing.placement is None:
+        return request
+    if sharing.placement == "owned" and sharing.num_peers is not None:
+        owned = {"num_shares": sharing.num_peers, **overrides.get("placement", {})}
+        request = request.with_overrides({"placement": owned})
+    given = parse_config(PlacementSpec, request.given["placement"], "init: placement")
+    num_peers = given.num_shares or request.checked.stop.peers or DEFAULT_NUM_PEERS
+    placement: dict[str, Any] = {"experts_per_peer": math.ceil(num_experts / num_peers)}
+    if sharing.placement == "owned":
+        placement = {"num_shares": num_peers}
+    elif request.task is Task.PRETRAINING and given.experts_per_peer is None:
+        placement = {"fills_memory": True}
+    num_shares = given.num_shares or placement.get("num_shares", 1)
+    _warn_few_experts(num_experts, num_shares, given.experts_per_peer or 1)
+    return request.with_defaults({"placement": placement})
 
 
-def _warn_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) -> None:
-    num_shares = draft.placement.num_shares or 1
+def _warn_few_experts(num_experts: int, num_shares: int, experts_per_peer: int) -> None:
     if num_shares > num_experts:
         warnings.warn(
             f"the model has {num_experts} experts for {num_shares} peers: some peers will share "
             "an expert, and 'pull --without' cannot remove those peers individually",
             stacklevel=3,
         )
-    if (sharing.num_experts or 1) > num_experts:
+    if experts_per_peer > num_experts:
         warnings.warn(
-            f"--num-experts {sharing.num_experts}: the model has only {num_experts} experts, so "
+            f"--num-experts {experts_per_peer}: the model has only {num_experts} experts, so "
             "each peer trains all of them",
             stacklevel=3,
         )
 
 
 # ---------------------------------------------------------------- trainable parameters
-
-
-def default_rank(config: PreTrainedConfig, targets: tuple[str, ...], manifest: Manifest) -> int:
-    """Returns the default LoRA rank for a new adapter.
-
-    For a dense model in a sync run, the rank is reduced if the upload bandwidth is low.
-
-    Args:
-        config: The model's configuration.
-        targets: The layers to adapt. See `Lora`.
-        manifest: A draft manifest with the organiser's settings.
-    """
-    if not manifest.is_sync:
-        return defaults.LORA_RANK
-    meta_model = build_meta_model(config)
-    if find_unsplittable_reason(meta_model) is None:
-        return defaults.SYNC_RANK
-    adapter = make_lora_config(meta_model, defaults.SYNC_RANK, targets, with_dense=True)
-    weights = adapter_weights(build_adapted_meta_model(config, adapter))
-    is_slow = (
-        defaults.sync_transfer_s(weights.num_parameters, manifest) > defaults.TRANSFER_BUDGET_S
-    )
-    return defaults.SLOW_LINK_RANK if is_slow else defaults.SYNC_RANK
 
 
 def _check_keeps_shape(trained: InitialAdapter, sharing: Sharing, *, is_reshaped: bool) -> None:
@@ -575,49 +638,3 @@ def _open_weights(
         files[CONFIG_FILE] = json.dumps(untied).encode()
     weights = full_weights(checkpoint.config, checkpoint, trains_dense=bool(sharing.trains_dense))
     return replace(initial, config=checkpoint.config, files=files), weights
-
-
-# ---------------------------------------------------------------- default settings
-
-
-def _placement_defaults(sharing: Sharing, weights: InitialWeights) -> Settings:
-    """Returns placement settings with the requested experts per peer, or with an even split."""
-    num_peers = sharing.num_peers or DEFAULT_NUM_PEERS
-    placement = {}
-    if sharing.placement == "owned":
-        placement["num_shares"] = num_peers
-    elif sharing.placement == "movable":
-        placement["experts_per_peer"] = math.ceil(weights.num_experts / num_peers)
-    if sharing.num_experts is not None:
-        placement["experts_per_peer"] = sharing.num_experts
-    return placement
-
-
-def _finetuning_defaults(
-    weights: InitialWeights,
-    size: ModelSize,
-    sharing: Sharing,
-    manifest: Manifest,
-    rank: int | None,
-) -> Settings:
-    num_shares = sharing.num_peers or DEFAULT_NUM_PEERS
-    placement = _placement_defaults(sharing, weights)
-    is_adapter = rank is not None
-    trains_dense = DENSE in weights.modules.values()
-    if rank is None:
-        outer_loop = defaults.ALL_WEIGHTS
-        lr = defaults.ALL_WEIGHTS_LR
-    elif sharing.placement is None:
-        outer_loop = defaults.adapter(weights.num_parameters, manifest)
-        lr = defaults.adapter_lr(size.hidden_size, is_sync=manifest.is_sync)
-    else:
-        outer_loop = defaults.EXPERT_ADAPTERS
-        share = sharing.num_experts / weights.num_experts if sharing.num_experts else 1 / num_shares
-        # An expert sees only the tokens routed to it, but an attention adapter sees every token.
-        seen_fraction = 1.0 if trains_dense else min(1.0, share)
-        uses_dense_defaults = trains_dense and manifest.is_sync
-        scale = defaults.SYNC_LR_SCALE if uses_dense_defaults else defaults.ADAPTER_LR_SCALE
-        lr = defaults.expert_adapter_lr(size.hidden_size, seen_fraction, rank, scale)
-    if is_adapter and manifest.is_sync:
-        outer_loop = defaults.SYNC_ADAPTER
-    return merge_settings({"placement": placement, "sft": defaults.finetuning(lr)}, outer_loop)

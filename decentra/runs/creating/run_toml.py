@@ -16,7 +16,7 @@ from typing import Any
 
 import tomli_w
 
-from decentra.config import Manifest, ModelSpec, Settings, merge_settings, parse_config
+from decentra.config import Manifest, ModelSpec, Settings, merge_settings
 from decentra.config.manifest import Mode, describe_wrong_mode
 from decentra.config.parse import parse_toml, read_toml_text
 from decentra.errors import ConfigError
@@ -44,18 +44,9 @@ _COMPUTED_KEYS = (
     "hub",
     "libraries",
 )
-_EARLY_KEYS = (
-    "name",
-    "mode",
-    "memorise",
-    "seed",
-    "model",
-    "sft",
-    "stop",
-    "dataset",
-    "rounds",
-    "codec",
-)
+_TABLES = ("model", "placement", "sft", "stop", "rounds", "codec", "inner", "outer")
+# In these tables, a null asks for the default.
+_TABLES_WITH_NULL_DEFAULTS = ("rounds", "codec", "inner", "outer")
 # The settings that do not apply in each mode. They are checked here because `Manifest` cannot
 # distinguish an explicitly set value from the default.
 _UNUSED_KEYS = {
@@ -89,9 +80,13 @@ def read_settings(run: RunDir, file: Path | None, *overrides: Settings) -> dict[
     name = run.root.resolve().name[:64] or "run"
     empty = {"name": name, "model": {}, "placement": {}, "sft": {}}
     settings = merge_settings(empty, file_settings, *overrides)
-    for table in ("model", "placement", "sft"):
+    for table in settings.keys() & _TABLES:
         if not isinstance(settings[table], Mapping):
             raise ConfigError(f"init: expected a table for '{table}', got {settings[table]!r:.80}")
+    for table in settings.keys() & _TABLES_WITH_NULL_DEFAULTS:
+        settings[table] = {
+            key: value for key, value in settings[table].items() if value is not None
+        }
     for key in _COMPUTED_KEYS:
         if key in settings:
             raise ConfigError(f"init: '{key}' is computed automatically; remove it")
@@ -137,26 +132,11 @@ def _read_user_settings(file: Path, overrides: Settings) -> dict[str, Any]:
     return user_settings
 
 
-def parse_early_manifest(user_settings: Settings) -> Manifest:
-    """Returns a partial manifest with only the settings needed to compute the defaults."""
-    keys = user_settings.keys() & _EARLY_KEYS
-    return parse_config(Manifest, {key: user_settings[key] for key in keys}, "init")
-
-
-def with_mode(user_settings: Settings, default_mode: Mode, default_epochs: float) -> dict[str, Any]:
-    """Returns the settings with the default mode and, for a sync run, the default epochs added.
-
-    Raises:
-        ConfigError: If a setting does not apply in the selected mode.
-    """
-    settings = merge_settings({"mode": default_mode}, user_settings)
-    if settings["mode"] == "sync":
-        settings = merge_settings({"stop": {"epochs": default_epochs}}, settings)
-    mode = parse_early_manifest(settings).mode
+def check_fit_mode(user_settings: Settings, mode: Mode) -> None:
+    """Raises ConfigError if a setting does not apply in the run's mode."""
     for table, key in _UNUSED_KEYS[mode]:
-        if key in settings.get(table, {}):
+        if key in user_settings.get(table, {}):
             raise ConfigError(f"init: {describe_wrong_mode(f'{table}.{key}', mode)}")
-    return settings
 
 
 def to_toml(manifest: Manifest, user_settings: Settings) -> str:

@@ -26,15 +26,14 @@ import math
 from dataclasses import dataclass
 
 from decentra.config import Manifest, Settings
-from decentra.config.sections import MIN_PRETRAINING_ROUNDS
 from decentra.config.sft import MAX_BATCH_SIZE, MEASURED_ROUND_STEPS
 from decentra.devices.forecast import (
     FLOPS_PER_TOKEN_AND_PARAMETER,
     GPU_FLOPS_PER_S,
     GPU_MIN_STEP_S,
     expected_peers,
-    rounds_per_cycle,
 )
+from decentra.devices.round_costs import RoundCosts
 
 TOKENS_PER_PARAMETER = 20
 # Lower bound on C, a third of the compute needed for decentra's tiny default model. The optimal
@@ -50,6 +49,7 @@ TYPICAL_RUN_STEPS = 10_000
 MIN_RUN_STEPS = 3000
 # The batch size is also increased until Muon adds at most this fraction to a step's FLOPs, as long
 # as a round keeps `MIN_ROUND_STEPS`. For the same tokens per round, 25 steps are as good as 100.
+# A short round thus keeps the small batch, and no larger batch ever lengthens a round.
 MAX_MUON_OVERHEAD = 0.05
 MIN_ROUND_STEPS = 20
 MIN_PEER_TOKENS = 512  # Minimum tokens per step on each peer.
@@ -90,65 +90,81 @@ class ModelScale:
         """The FLOPs per token for the forward and backward passes."""
         return FLOPS_PER_TOKEN_AND_PARAMETER * self.num_active_parameters
 
+    @property
+    def max_length(self) -> int:
+        """The longest default sequence length."""
+        return min(MAX_LENGTH, self.num_positions or MAX_LENGTH)
 
-def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) -> Settings:
+
+def pretraining_settings(
+    model: ModelScale, request: Manifest, given: Settings, costs: RoundCosts
+) -> Settings:
     """Returns the default trainer arguments (`sft`) and training budget (`stop`).
 
     Args:
         model: The model dimensions.
-        manifest: A draft manifest with the organiser's settings. The defaults adapt to them.
-        round_s: The training time per round in seconds, or 0 if rounds end after a fixed number of
-            steps, as in a sync run.
+        request: The preset and the organiser's settings. The defaults adapt to them.
+        given: The organiser's settings alone.
+        costs: The costs of the run's rounds.
     """
-    user_arguments = manifest.sft or {}
-    budget = {"tokens": model.default_tokens, "min_rounds": MIN_PRETRAINING_ROUNDS}
-    if manifest.stop.has_budget:
-        budget = {}
-    min_rounds = manifest.stop.min_rounds or budget.get("min_rounds", 0)
-    num_peers = expected_peers(manifest)
+    num_peers = costs.num_peers
+    round_s = 0.0 if request.is_sync else costs.cycle_s
     round_tokens = _gpu_round_tokens(model, round_s)
     # In very short rounds, GPU throughput is limited by the minimum step time instead of FLOPs.
     peer_round_tokens = round_tokens or MIN_PEER_TOKENS * round_s / GPU_MIN_STEP_S
-    min_tokens = round(min_rounds * num_peers * peer_round_tokens / rounds_per_cycle(manifest))
-    num_tokens = max(manifest.stop.tokens or model.default_tokens, min_tokens)
-    best_step_tokens, best_lr = _optimum(model, num_tokens)
+    min_cycles = (request.stop.min_rounds or 0) / costs.rounds_per_cycle
+    min_tokens = round(min_cycles * num_peers * peer_round_tokens)
+    num_tokens = max(request.stop.tokens or model.default_tokens, min_tokens)
 
-    step_tokens = _power_of_two(global_batch_tokens(model, num_tokens))
-    length = min(max(step_tokens // MIN_WINDOWS, MIN_LENGTH), MAX_LENGTH)
-    length = int(user_arguments.get("max_length") or min(length, model.num_positions or length))
-    gpu_tokens = _gpu_step_tokens(model, manifest, round_tokens)
+    step_tokens = _global_batch_tokens(model, num_tokens)
+    length = min(max(step_tokens // MIN_WINDOWS, MIN_LENGTH), model.max_length)
+    length = int(request.sft_arguments["max_length"] or length)
+    gpu_tokens = 0.0 if request.is_sync else _gpu_step_tokens(model, request, costs)
     gpu_tokens = min(gpu_tokens, num_tokens / num_peers / MIN_RUN_STEPS)
     target_tokens = max(step_tokens / num_peers, MIN_PEER_TOKENS, gpu_tokens)
-    num_micro_batches = int(user_arguments.get("gradient_accumulation_steps") or 1)
-    batch_size = min(math.ceil(target_tokens / (length * num_micro_batches)), MAX_BATCH_SIZE)
-    batch_size = int(user_arguments.get("per_device_train_batch_size") or batch_size)
+    row_tokens = length * int(request.sft_arguments["gradient_accumulation_steps"])
+    batch_size = min(math.ceil(target_tokens / row_tokens), MAX_BATCH_SIZE)
+    batch_size = int(given.get("sft", {}).get("per_device_train_batch_size", batch_size))
 
-    peer_tokens = batch_size * num_micro_batches * length
-    learning_rate = best_lr * math.sqrt(min(1.0, peer_tokens / best_step_tokens))
-    if manifest.model.is_pretrained:
-        learning_rate *= CONTINUED_LR_FACTOR
-    elif manifest.inner.optimizer == "muon":
-        learning_rate *= MUON_LR_FACTOR
+    peer_tokens = batch_size * row_tokens
     num_steps = num_tokens / (num_peers * peer_tokens)
-    if manifest.stop.rounds or manifest.is_sync:
-        round_steps = max(manifest.rounds.inner_steps, round_tokens / peer_tokens)
-        num_steps = min(num_steps, manifest.stop.num_sync_rounds * round_steps)
+    if request.stop.rounds:
+        round_steps = max(request.rounds.inner_steps, round_tokens / peer_tokens)
+        num_steps = min(num_steps, request.stop.rounds * round_steps)
     return {
         "sft": {
             "max_length": length,
             "per_device_train_batch_size": batch_size,
-            "learning_rate": float(f"{learning_rate:.2g}"),
+            "learning_rate": _learning_rate(model, request, num_tokens, peer_tokens),
             "warmup_steps": max(MIN_WARMUP_STEPS, round(WARMUP_FRACTION * num_steps)),
-            "weight_decay": 0.1,
-            "adam_beta2": 0.95,
         },
-        "stop": budget,
+        "stop": {} if request.stop.has_budget else {"tokens": model.default_tokens},
     }
 
 
-def global_batch_tokens(model: ModelScale, num_tokens: int) -> int:
-    """Returns the tokens that all peers together should process in a step of a run."""
-    return max(1, round(min(_optimum(model, num_tokens)[0], num_tokens / TYPICAL_RUN_STEPS)))
+def shortest_step_s(model: ModelScale, request: Manifest) -> float:
+    """Returns the time of a GPU's step with the smallest default batch, which short rounds get."""
+    step_tokens = _global_batch_tokens(model, request.stop.tokens or model.default_tokens)
+    peer_flops = model.flops_per_token * step_tokens / expected_peers(request)
+    return max(GPU_MIN_STEP_S, peer_flops / GPU_FLOPS_PER_S)
+
+
+def _global_batch_tokens(model: ModelScale, num_tokens: int) -> int:
+    """Returns the tokens that all peers together should process in a step, a power of two."""
+    best_tokens = round(min(_optimum(model, num_tokens)[0], num_tokens / TYPICAL_RUN_STEPS))
+    return 1 << max(0, best_tokens.bit_length() - 1)
+
+
+def _learning_rate(
+    model: ModelScale, request: Manifest, num_tokens: int, peer_tokens: int
+) -> float:
+    best_step_tokens, best_lr = _optimum(model, num_tokens)
+    learning_rate = best_lr * math.sqrt(min(1.0, peer_tokens / best_step_tokens))
+    if request.model.is_pretrained:
+        learning_rate *= CONTINUED_LR_FACTOR
+    elif request.inner.optimizer == "muon":
+        learning_rate *= MUON_LR_FACTOR
+    return float(f"{learning_rate:.2g}")
 
 
 def _optimum(model: ModelScale, num_tokens: int) -> tuple[float, float]:
@@ -158,12 +174,16 @@ def _optimum(model: ModelScale, num_tokens: int) -> tuple[float, float]:
     return 0.2920 * flops**0.3271, 0.3118 * flops**-0.125
 
 
-def _gpu_step_tokens(model: ModelScale, manifest: Manifest, round_tokens: float) -> float:
-    """Returns the fewest tokens in a step with which a GPU uses a round of `round_tokens` well."""
-    share = manifest.experts_per_peer / manifest.model.num_experts
-    muon_flops = 0 if manifest.inner.optimizer == "adamw" else share * model.muon_flops
+def _gpu_step_tokens(model: ModelScale, request: Manifest, costs: RoundCosts) -> float:
+    """Returns the fewest tokens in a step with which a GPU uses a round well.
+
+    The limit on a round's steps also holds for the longer rounds of a run with few members.
+    """
+    round_tokens = _gpu_round_tokens(model, costs.cycle_s)
+    most_tokens = _gpu_round_tokens(model, costs.with_few_members().cycle_s)
+    muon_flops = 0 if request.inner.optimizer == "adamw" else costs.share * model.muon_flops
     muon_tokens = muon_flops / (MAX_MUON_OVERHEAD * model.flops_per_token)
-    return max(round_tokens / MAX_ROUND_STEPS, min(muon_tokens, round_tokens / MIN_ROUND_STEPS))
+    return max(most_tokens / MAX_ROUND_STEPS, min(muon_tokens, round_tokens / MIN_ROUND_STEPS))
 
 
 def _gpu_round_tokens(model: ModelScale, round_s: float) -> float:
@@ -174,8 +194,3 @@ def _gpu_round_tokens(model: ModelScale, round_s: float) -> float:
     if round_s <= MAX_ROUND_STEPS * GPU_MIN_STEP_S:
         return 0.0
     return round_s * GPU_FLOPS_PER_S / model.flops_per_token
-
-
-def _power_of_two(value: float) -> int:
-    """Returns `value` rounded down to a power of two, with a minimum of 1."""
-    return 1 << max(0, math.floor(math.log2(value)))

@@ -4,14 +4,14 @@ Training only a subset of the experts on each peer allows a larger model than on
 However, a smaller share reduces accuracy, and it saves no download traffic because every peer
 receives the updates of all experts. In pretraining, a peer therefore trains as many experts as fit
 in its memory, and a slow link gets sparser deltas. An adapter's share is limited by the upload.
-
-The inputs come from the manifest. This module performs no I/O.
 """
 
-from decentra.config import Manifest
+from decentra.config import Manifest, Settings
 from decentra.devices import feasibility
 from decentra.devices.plan import Machine, PlanRequest, preferred_shares
-from decentra.runs.creating import defaults
+from decentra.runs.creating.adapter_settings import TRANSFER_BUDGET_S, sync_upload_s
+from decentra.runs.creating.scaling import ModelScale
+from decentra.runtime import activity
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import format_duration
 
@@ -20,6 +20,30 @@ REFERENCE_MACHINE = Machine(
     free_bytes=1 << 60,
     accelerators=(Accelerator("cuda:0", "a gaming GPU", feasibility.USUAL_GPU_BYTES),),
 )
+
+
+def choose_share(request: Manifest, given: Settings, model: ModelScale | None) -> int | None:
+    """Returns the number of experts per peer, or None to keep that of `request`.
+
+    Args:
+        request: The preset and the organiser's settings, with the model's sizes.
+        given: The organiser's settings alone.
+        model: In pretraining, the dimensions for the scaling laws.
+    """
+    if not request.has_experts or given["placement"].get("experts_per_peer"):
+        return None
+    if model is not None and request.placement.fills_memory:
+        # A model whose experts do not all fit is large enough to get the longest sequences.
+        length = request.sft_arguments["max_length"] or model.max_length
+        sft = request.sft_arguments | {"max_length": length}
+        return typical_share(request.model_copy(update={"sft": sft}))
+    if not (request.is_adapter and request.is_sync and request.model.size.trainable_dense):
+        return None
+    num_experts, reason = choose_adapter_share(request)
+    if reason:
+        activity.print_line(reason)
+    return num_experts
+
 
 # ---------------------------------------------------------------- pretraining
 
@@ -44,12 +68,12 @@ def upload_s(manifest: Manifest, num_experts: int) -> float:
     """Returns the total upload time in seconds for a peer that trains `num_experts` experts."""
     size = manifest.model.size
     num_in_share = size.trainable_experts * num_experts // manifest.model.num_experts
-    experts_s = defaults.sync_upload_s(num_in_share, manifest, manifest.codec.experts)
-    return defaults.sync_upload_s(size.trainable_dense, manifest) + experts_s
+    experts_s = sync_upload_s(num_in_share, manifest, manifest.codec.experts)
+    return sync_upload_s(size.trainable_dense, manifest) + experts_s
 
 
 def choose_adapter_share(manifest: Manifest) -> tuple[int | None, str]:
-    """Returns the largest expert share whose upload time is within `defaults.TRANSFER_BUDGET_S`.
+    """Returns the largest expert share whose upload time is within `TRANSFER_BUDGET_S`.
 
     Args:
         manifest: The manifest of a sync adapter run, including the model sizes. Its
@@ -65,7 +89,7 @@ def choose_adapter_share(manifest: Manifest) -> tuple[int | None, str]:
         return None, ""
     _, *larger_sizes = manifest.share_sizes(min_experts, total_experts)
     feasible_sizes = [
-        size for size in larger_sizes if upload_s(manifest, size) <= defaults.TRANSFER_BUDGET_S
+        size for size in larger_sizes if upload_s(manifest, size) <= TRANSFER_BUDGET_S
     ]
     share = max(feasible_sizes, default=None)
 

@@ -3,12 +3,13 @@
 from pathlib import Path
 
 import pytest
+from torch import nn
 from typer.testing import CliRunner
 
+from decentra import Swarm
 from decentra.cli.commands import app
-from decentra.config import CodecSpec, Manifest, StopSpec, load_toml
-from decentra.runs.creating import defaults
-from decentra.runs.creating.link_codecs import describe_faster_host
+from decentra.config import CodecSpec, Manifest, load_toml
+from decentra.devices.forecast import uplink_warning
 from decentra.runs.run_dir import RunDir
 
 
@@ -45,8 +46,8 @@ def test_a_larger_model_gets_other_settings_and_advice_about_the_host(
     assert larger.stop.rounds is None
     assert larger.max_length > default.max_length
     assert larger.step_tokens > default.step_tokens
-    assert "with a faster host" in result.stderr
-    assert describe_faster_host(default) == ""
+    assert "Host the run on a faster link" in result.stderr
+    assert uplink_warning(default) == ""
 
 
 def test_a_slower_uplink_gets_rarer_rounds(default: Manifest, tmp_path: Path) -> None:
@@ -92,8 +93,9 @@ def test_a_sync_run_gets_a_dense_codec_on_any_link(tmp_path: Path) -> None:
     slow = ("--upload", "8kbit", "--mode", "sync")
     assert init(tmp_path / "scratch", *slow).codec_name == "int2"
 
-    rules = Manifest(name="large", mode="sync", stop=StopSpec(epochs=3))
-    assert defaults.adapter(42_000_000, rules)["codec"] == {"name": "int2"}
+    model = nn.Sequential(nn.Linear(256, 256), nn.Linear(256, 512).requires_grad_(False))
+    Swarm.create(tmp_path / "own", model, settings={"rounds": {"up": "8kbit"}})
+    assert RunDir(tmp_path / "own").manifest().codec_name == "int2"
 
 
 def test_init_is_brief_and_show_has_the_forecasts_before_any_host(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ import pytest
 from decentra.cli.requirements import describe_costs
 from decentra.config import Manifest, merge_settings, parse_config
 from decentra.devices.feasibility import find_problems
-from decentra.devices.forecast import forecast_resources, host_cpu_s, round_s, uplink_warning
+from decentra.devices.forecast import forecast_resources, round_costs, uplink_warning
 from decentra.devices.run_forecast import forecast_run
-from decentra.runs.creating.defaults import PRETRAINING_CODEC
+from decentra.runs.creating.defaults import ASYNC_PRETRAINING
 from tests.support.public_data import listed_dataset
 
 
@@ -31,7 +31,7 @@ def plan(billions: int, **changes: Any) -> Manifest:
     rules = {
         "name": "plan",
         "model": {"num_experts": 32, "size": size},
-        "codec": PRETRAINING_CODEC | {"experts": "topk128"},
+        "codec": ASYNC_PRETRAINING["codec"] | {"experts": "topk128"},
         "placement": {"experts_per_peer": 4},
         "rounds": {"up": "20mbit", "min_interval_s": 30},
         "stop": {"peers": 20, "tokens": 200 * dense},
@@ -54,10 +54,10 @@ def test_a_billion_parameters_work_and_their_costs_are_named() -> None:
 
 
 def test_no_link_makes_a_round_shorter_than_the_hosts_cpu_needs() -> None:
-    fast = plan(1, rounds={"host_up": "1gbit", "host_cores": 2})
-    assert round_s(fast) == host_cpu_s(fast) > 30
+    fast = plan(7, rounds={"up": "1gbit", "host_up": "10gbit", "host_cores": 1})
+    assert round_costs(fast).cycle_s == round_costs(fast).host_cpu_s > 30
     assert uplink_warning(fast) == ""
-    large = plan(30, rounds={"host_cores": 1})
+    large = plan(300, rounds={"host_cores": 1})
     assert "the host's CPU needs" in " ".join(find_problems(large))
 
 
@@ -87,7 +87,16 @@ def test_rounds_that_repeat_a_dataset_of_chats_get_a_lower_number() -> None:
 def test_a_slow_host_causes_long_rounds() -> None:
     assert advised(r"about (\d+) steps per round", plan(1)) > 100
     rented = plan(1, rounds={"host_up": "1gbit"})
-    assert host_cpu_s(rented) < host_cpu_s(plan(1, rounds={"host_cores": 1})) / 2
+    assert round_costs(rented).cycle_s < round_costs(plan(1)).cycle_s / 2
+
+
+def test_the_hosts_cpu_time_follows_its_cores_the_density_and_the_guests() -> None:
+    def cpu_s(num_cores: int = 1, **changes: Any) -> float:
+        return round_costs(plan(1, rounds={"host_cores": num_cores}, **changes)).host_cpu_s
+
+    assert cpu_s(4) == pytest.approx(cpu_s() / 4)
+    assert cpu_s(codec={"name": "topk128"}) < cpu_s() < cpu_s(codec={"name": "int2"})
+    assert cpu_s(outer={"judges_guests": True}) > cpu_s()
 
 
 @pytest.mark.parametrize("num_peers", [4, 20, 64])
@@ -100,5 +109,9 @@ def test_the_figures_of_a_forecast_agree(num_peers: int) -> None:
     assert run.num_tokens >= manifest.stop.tokens
 
 
-def test_a_budget_of_few_rounds_gets_the_command_that_extends_it() -> None:
-    assert advised(r"stage RUN_DIR --extend --rounds (\d+)", plan(1, stop={"rounds": 30})) == 70
+def test_only_tokens_that_last_few_rounds_get_the_command_that_extends_them() -> None:
+    pattern = r"stage RUN_DIR --extend --rounds (\d+)"
+    short = plan(1, stop={"tokens": 10**9})
+    assert advised(pattern, short) == 100 - forecast_run(short).num_rounds
+    assert advised(pattern, plan(1, stop={"rounds": 30})) is None
+    assert advised(pattern, plan(1, stop={"rounds": 30, "tokens": None})) is None

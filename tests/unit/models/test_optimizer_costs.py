@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from decentra.devices import footprint
 from decentra.models import muon
 from decentra.models.moe.experts import unfreeze_experts
-from decentra.models.optimizer import make_optimizer
+from decentra.models.optimizer import count_muon_flops, make_optimizer
 from decentra.models.scratch import build_model, make_config
 from tests.support import optimizer_counts
 from tests.support.pretraining import describe_run, scratch_manifest
@@ -53,7 +53,8 @@ def stepped_optimizer(model: nn.Module) -> torch.optim.Optimizer:
 @pytest.mark.parametrize("num_peers", [2, 4, 16, 64])
 def test_muon_adds_at_most_5_percent_to_a_step_of_the_fineweb_recipe(num_peers: int) -> None:
     counts = optimizer_counts.measure(num_peers)
-    assert counts["flops"] == optimizer_counts.recipe_manifest(num_peers)[1].muon_flops
+    layout = describe_run(optimizer_counts.recipe_manifest(num_peers))[1]
+    assert counts["flops"] == count_muon_flops(layout.shapes)
     assert 0 < counts["added_flops_causal"] <= 0.05
     assert 0 < counts["added_launches"] <= 0.05
     assert counts["waits"] == 0

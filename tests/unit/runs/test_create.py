@@ -9,11 +9,13 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
-from decentra.config import Manifest
 from decentra.errors import ConfigError
 from decentra.models.sharing.tensors import shared_tensors
 from decentra.modular.convert import upcycle_model
-from decentra.runs.creating.recipe import Lora, Sharing, create_run, default_rank
+from decentra.runs.creating.adapter_settings import default_rank
+from decentra.runs.creating.defaults import Task
+from decentra.runs.creating.planning import make_request
+from decentra.runs.creating.recipe import Lora, Sharing, create_run
 from decentra.runs.run_dir import RunDir
 from tests.support.in_process import decentra
 from tests.support.pretrained import TEMPLATE, pretrained
@@ -175,5 +177,7 @@ def test_the_rank_for_a_7b_model_follows_its_transfers(
     uplink: str, stop: dict[str, int], rank: int
 ) -> None:
     mode = "sync" if "epochs" in stop else "async"
-    rules = Manifest(name="rank", mode=mode, rounds={"up": uplink}, stop=stop)
-    assert default_rank(LlamaConfig(), (), rules) == rank
+    request = make_request(
+        Task.ADAPTER, mode, {"name": "a", "rounds": {"up": uplink}, "stop": stop}
+    )
+    assert default_rank(LlamaConfig(), (), request.checked) == rank

@@ -27,7 +27,7 @@ from decentra.devices.plan import (
 )
 from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_model
-from decentra.runs.creating import defaults
+from decentra.runs.creating.adapter_settings import TRANSFER_BUDGET_S
 from decentra.runs.creating.recipe import Sharing, create_run
 from decentra.runs.creating.shares import upload_s
 from decentra.runs.peer_state import expected_share_size, save_share_size
@@ -164,7 +164,7 @@ def test_a_share_of_adapters_is_as_large_as_the_uplink_allows(
 
     for share, is_overlapping in ((3, True), (1, False)):
         between_s = (upload_s(fast, share) + upload_s(fast, share + 1)) / 2
-        bits_per_s = 8 * bytes_per_s(fast.rounds.up) * between_s / defaults.TRANSFER_BUDGET_S
+        bits_per_s = 8 * bytes_per_s(fast.rounds.up) * between_s / TRANSFER_BUDGET_S
         settings = many_rounds | {"rounds": {"up": f"{bits_per_s / 1000:.3f}kbit"}}
         assert create_run(tmp_path / str(share), base, settings=settings).experts_per_peer == share
         message = capsys.readouterr().err

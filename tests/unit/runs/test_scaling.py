@@ -1,27 +1,33 @@
 """The settings that a run from scratch derives from its model and its peers."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decentra.config import Manifest, merge_settings, parse_config
+from decentra.config import Manifest, parse_config
+from decentra.config.sections import MAX_PEERS
+from decentra.devices.forecast import round_costs
 from decentra.runs.creating import scaling
+from decentra.runs.creating.defaults import Task
+from decentra.runs.creating.planning import make_request
 from decentra.runs.creating.scaling import ModelScale, pretraining_settings
 
 MEDIUM = ModelScale(164_000_000, num_active_parameters=50_000_000, num_positions=4096)
 
 
 def derive(model: ModelScale, round_s: float = 0.0, **chosen: Any) -> Manifest:
-    rules = parse_config(Manifest, {"name": "test", **chosen}, "test")
-    usual = pretraining_settings(model, rules, round_s)
-    return parse_config(Manifest, merge_settings({"name": "test"}, usual, chosen), "test")
+    request = make_request(Task.PRETRAINING, "async", {"name": "test", **chosen})
+    costs = replace(round_costs(request.checked), min_interval_s=round_s, num_senders=MAX_PEERS)
+    planned = pretraining_settings(model, request.checked, chosen, costs)
+    return parse_config(Manifest, request.merge(planned), "test")
 
 
 def test_a_medium_model_gets_the_published_batch_and_rate() -> None:
     """At 1e18 operations, equation 1 of arXiv 2401.02954 gives 225,000 tokens and 1.75e-3."""
-    manifest = derive(MEDIUM, stop={"peers": 8})
+    manifest = derive(MEDIUM, stop={"peers": 8}, inner={"optimizer": "adamw"})
     peer_tokens = manifest.batch_size * manifest.max_length
     assert manifest.stop.tokens == 3_280_000_000
     assert manifest.max_length == 2048
