@@ -8,6 +8,7 @@ Terms:
 """
 
 import base64
+import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
@@ -195,15 +196,15 @@ class CommandHandler(ABC):
             raise Refused(f"expected one of the run's trainers, got {subject.value[:80]!r}")
         if member.peer in state.revoked:
             raise Refused(f"{member.name} was revoked, and cannot be promoted")
-        if member.is_personal:
+        if member.level is log.TrustLevel.MEMBER:
             return f"{member.name} is already a member"
         had_members = state.judges_guests
         await self.submit(log.Promoted(member.name))
         answer = f"{member.name} ({member.peer}) is now a member"
         if not state.judges_guests:
-            return f"{answer}, and is clipped like a peer with a personal invite"
+            return f"{answer}. This run does not check its guests, so it treats both alike"
         if not had_members:
-            return f"{answer}. From now on, rounds need a member, and all other peers are guests"
+            return f"{answer}. From now on, rounds need a member, and guests are checked against it"
         return f"{answer}: its work always counts, and guests are checked against it"
 
     async def _expect(self, argument: str) -> str:
@@ -250,9 +251,22 @@ class CommandHandler(ABC):
         return self._describe_excused(", ".join(participant_names))
 
     async def _allow(self, name: str) -> str:
+        state = self.state
         trainer = self._find_trainer(name)
+        member = state.find_member(trainer)
+        if member is not None and state.is_guest(member.peer):
+            raise Refused(
+                f"{trainer} is a guest, whose work is checked against the members'. If you trust "
+                f"it, first make it a member: decentra promote RUN_DIR {shlex.quote(trainer)}"
+            )
         await self.submit(log.Allowed(trainer))
-        return f"the deltas of {trainer} are exempt from relative clipping from now on"
+        answer = f"the deltas of {trainer} are exempt from relative clipping from now on"
+        is_guest = member is not None and member.level is log.TrustLevel.GUEST
+        if not (is_guest and state.rules.aggregation.judges_guests):
+            return answer
+        if state.rules.admission.has_fixed_levels:
+            return f"{answer}. It remains a guest, so the exemption ends once the run has a member"
+        return f"{answer}. In a run of this format, that also makes it a member, and never checked"
 
     def _find_trainer(self, name: str) -> str:
         """Returns a trainer's canonical name, or raises `Refused` if there is no such trainer."""

@@ -149,7 +149,7 @@ def describe_members(manifest: Manifest) -> str:
     count = num_needed_members(resolve(manifest))
     if count is None or manifest.accepts_own_data:
         return ""
-    return f"a public invite needs {count} members, which are peers with a personal invite, online"
+    return f"a public invite needs {count} members online, such as peers with a personal invite"
 
 
 def describe_host_traffic(manifest: Manifest) -> str:

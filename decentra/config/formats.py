@@ -56,6 +56,8 @@ class Feature(Enum):
     # Earlier, a peer with fewer steps than rounds sat some of them out.
     FULL_ROUNDS = "steps of every peer in every round"
     LOGGED_AGREEMENT = "record of the members' agreement"
+    # Earlier, single-use and trusted invites made members, and all others made guests.
+    TRUST_LEVELS = "trust levels in its invites"
 
 
 # Each supported format, with the features that it adds to those of the formats before it.
@@ -81,7 +83,12 @@ FORMATS: Mapping[int, tuple[Feature, ...]] = {
         Feature.ROW_OPTIONS,
         Feature.EARLIER_ROWS,
     ),
-    16: (Feature.REQUIRED_TOOLS, Feature.FULL_ROUNDS, Feature.LOGGED_AGREEMENT),
+    16: (
+        Feature.REQUIRED_TOOLS,
+        Feature.FULL_ROUNDS,
+        Feature.LOGGED_AGREEMENT,
+        Feature.TRUST_LEVELS,
+    ),
 }
 SUPPORTED_FORMATS = tuple(FORMATS)
 CURRENT_FORMAT = max(FORMATS)  # The format of new runs.

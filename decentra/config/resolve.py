@@ -63,6 +63,7 @@ def _admission(manifest: Manifest) -> AdmissionRules:
         num_awaited=manifest.stop.peers,
         closing_refusal=manifest.describe_missing(Feature.ADMISSION_SWITCH),
         promotion_refusal=manifest.describe_missing(Feature.PROMOTIONS),
+        has_fixed_levels=manifest.has(Feature.TRUST_LEVELS),
     )
 
 

@@ -28,6 +28,8 @@ class AdmissionRules:
         num_awaited: The number of those trainers, or None if it follows from the invites.
         closing_refusal: Why the organiser cannot close the run to new peers. Empty if they can.
         promotion_refusal: Why the organiser cannot promote a guest. Empty if they can.
+        has_fixed_levels: Whether only a promotion changes a peer's trust level. If not, a guest
+            also becomes a member by using a member's invite, or by an exemption from clipping.
     """
 
     is_open: bool
@@ -36,6 +38,7 @@ class AdmissionRules:
     num_awaited: int | None
     closing_refusal: str
     promotion_refusal: str
+    has_fixed_levels: bool
 
 
 @dataclass(frozen=True)

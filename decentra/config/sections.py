@@ -318,9 +318,8 @@ class OuterSpec(FrozenConfig):
     )
     judges_guests: bool = Field(
         False,
-        description="async: once the run has members (peers with a personal invite), the deltas of "
-        "all other peers count only as far as they agree with the members'; default: enabled on a "
-        "public dataset",
+        description="async: once the run has members, the deltas of its guests count only as far "
+        "as they agree with the members'; default: enabled if all peers read a public dataset",
     )
     max_weight: float = Field(
         2.0,

@@ -4,15 +4,16 @@ This is the organiser's client. The averaging service records each command in th
 are signed with the run key, the organiser's private key.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 
 from decentra.averaging.admin_commands import encode_stage_command
 from decentra.averaging.client import AveragingClient
 from decentra.config.resolve import resolve
 from decentra.config.stages import StageSpec
-from decentra.errors import ConfigError, Refused
+from decentra.errors import ConfigError, DecentraError, IntegrityError, Refused
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.host.rollback_plan import RollbackPlan, plan_rollback, round_before
 from decentra.protocol import log, serialization
@@ -30,8 +31,10 @@ from decentra.runtime.system import DiscardedEvents
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
 lazy from decentra.averaging.service import Service
 lazy from decentra.host.service import averaging_service
+lazy from decentra.runs.reading.folder_reader import read_run_state
 lazy from decentra.runs.reading.reader import open_reader
 
+STATE_TIMEOUT_S = 5.0  # for commands that also work without the host
 _DATA_COMMANDS = ("restore-points", "snapshot")  # These return JSON instead of a message.
 
 
@@ -193,6 +196,25 @@ async def open_admin_client(
         async with averaging_service(run, manifest, listen, DiscardedEvents()) as running_service:
             running_service.service.begin_without_peers()
             yield _OfflineAdminClient(run, running_service.service)
+
+
+async def find_state(run: RunDir, services: Sequence[str] | None = None) -> RunState | None:
+    """Returns the run's state, from the log in its directory or else from its host.
+
+    With `services`, the host is asked first, because the run may have moved. Returns None if
+    neither has the state.
+    """
+
+    def read_log() -> RunState | None:
+        with suppress(IntegrityError):  # the host may be writing it
+            return read_run_state(run) if (run.host / LOG_FILE).is_file() else None
+        return None
+
+    if not services and (state := read_log()):
+        return state
+    with suppress(DecentraError, TimeoutError):
+        return await asyncio.wait_for(AdminClient(run, services).read_state(), STATE_TIMEOUT_S)
+    return read_log()
 
 
 def _try_to_lock(stack: ExitStack, run: RunDir) -> bool:

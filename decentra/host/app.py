@@ -20,16 +20,22 @@ from importlib import import_module
 from typing import Any
 
 from decentra.averaging.client import AveragingClient
-from decentra.config import Manifest, PeerConfig
+from decentra.config import PeerConfig
 from decentra.errors import PortTaken
 from decentra.host.alerts import WarningReporter
 from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
 from decentra.host.expected_peers import expect_uses
-from decentra.host.guests import describe_shared_invite, is_safe_to_post, note_members
+from decentra.host.guests import describe_level, expect_members, is_safe_to_post, level_warnings
 from decentra.host.invitees import manage_invitees, saved_invitees
 from decentra.host.invites import Invitees, describe_participants, host_tokens, participant_warnings
 from decentra.host.presence import PresenceReporter
-from decentra.host.public_invite import get_public_invite, has_public_invite, note_public_invite
+from decentra.host.public_invite import (
+    admits_only_guests,
+    get_public_invite,
+    has_public_invite,
+    is_shown_by_default,
+    note_public_invite,
+)
 from decentra.host.publishing import Publisher, PublishingOptions
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
 from decentra.monitoring.tracking.supervisor import Tracker, run_tracker
@@ -128,6 +134,8 @@ class HostAddresses:
         participant_warnings: Warnings about conflicts between the invites and the run's settings or
             state.
         public_invite: The invite that the web page shows to every visitor, or "".
+        level: The trust level that the invites give, or None if there are none.
+        level_note: A sentence that explains that level.
     """
 
     invites: dict[str, Invite]
@@ -139,6 +147,8 @@ class HostAddresses:
     waits_for: str = ""
     participant_warnings: Sequence[str] = ()
     public_invite: str = ""
+    level: log.TrustLevel | None = None
+    level_note: str = ""
 
 
 async def run_host(
@@ -169,6 +179,7 @@ async def run_host(
     """
     manifest = run.manifest()
     load_outer_optimizer(manifest)  # Fail early if the outer optimizer is not installed.
+    options.invitees.choose_level(manifest, has_members=False)  # Fail early for impossible invites.
     show_command = shell_command("decentra", "show", run.root)
     already_hosted = f"this run is already hosted here; to see its invite, run {show_command}"
     listen = join_address(options.listen_host, options.service_port)
@@ -193,8 +204,8 @@ async def run_host(
 
         advertised = log.Advertised(addresses.endpoint.services)
         run_optional_task(stack, running.service.submit_command(advertised), events)
-        tokens = host_tokens(options.invitees, running.service.coordinator.state)
-        if tokens[0].uses > 1 and manifest.is_sync:
+        tokens = host_tokens(run, options.invitees, running.service.coordinator.state)
+        if (options.invitees.uses or 1) > 1 and manifest.is_sync:
             expect_uses(run, tokens[0], is_from_host=True)
         invited = ParticipantCommand(
             tuple((token.name, token.id) for token in tokens if token.name)
@@ -226,7 +237,9 @@ def make_invites(
         bootstrap: The multiaddresses of the bootstrap node.
         services: The addresses of the averaging service.
     """
-    tokens: dict[str, Token | None] = {token.name: token for token in host_tokens(invitees, state)}
+    tokens: dict[str, Token | None] = {
+        token.name: token for token in host_tokens(run, invitees, state)
+    }
     if invitees.is_open_invite(run.manifest()):
         tokens = {"": None}
     invites = {
@@ -280,9 +293,11 @@ async def _open_to_peers(
     manifest = running.manifest
     state = running.service.coordinator.state
     invites = {}
+    tokens = host_tokens(run, options.invitees, state)
     if run.run_key_file.exists():
         invites = make_invites(run, options.invitees, state, bootstrap, endpoint.services)
-        _note_invitees(run, options.invitees, manifest, state, invites)
+        expect_members(run, manifest, state, tokens)
+        _offer_on_page(run, options.invitees, state, tokens[0], invites[tokens[0].name])
     chain = running.server.identity.chain
     open_invite = Invite(chain.run_id, chain.run_public, bootstrap, endpoint.services).for_others()
 
@@ -310,10 +325,9 @@ async def _open_to_peers(
     end_reason = state.stop_reason if state.is_over else None
     invitees = [invitee.name for invitee in saved_invitees(run).values()]
     warnings = participant_warnings(options.invitees, manifest, state)
-    if invites and options.invitees.is_shared(manifest):
-        warnings += filter(
-            None, [with_folder(describe_shared_invite(run, manifest, state), run.root)]
-        )
+    if invites and end_reason is None:
+        risks = level_warnings(run, manifest, state, tokens)
+        warnings += [with_folder(risk, run.root) for risk in risks]
     return HostAddresses(
         invites,
         bootstrap,
@@ -324,19 +338,22 @@ async def _open_to_peers(
         waits_for=with_folder(describe_participants(options.invitees, state, invitees), run.root),
         participant_warnings=warnings,
         public_invite=get_offer().invite,
+        level=tokens[0].rights.level if invites else None,
+        level_note=describe_level(tokens[0], is_checked=is_safe_to_post(run, manifest, state)),
     )
 
 
-def _note_invitees(
-    run: RunDir, invitees: Invitees, manifest: Manifest, state: RunState, invites: dict[str, Invite]
+def _offer_on_page(
+    run: RunDir, invitees: Invitees, state: RunState, token: Token, invite: Invite
 ) -> None:
-    if invitees.names and manifest.outer.judges_guests:
-        note_members(run)
     # After its invite was closed, a restarted host prints a new one. That must not appear on the
     # page unasked.
-    is_first = manifest.admission.mode != "open" and not has_public_invite(run)
-    if invitees.is_shared(manifest) and is_first and is_safe_to_post(run, manifest, state):
-        note_public_invite(run, invites[""])
+    if has_public_invite(run):
+        return
+    if invitees.level is log.TrustLevel.GUEST and admits_only_guests(token):
+        note_public_invite(run, invite, is_shown=True)
+    elif is_shown_by_default(run, run.manifest(), state, token):
+        note_public_invite(run, invite)
 
 
 async def open_storage_peer(

@@ -13,7 +13,7 @@ from pathlib import Path
 from decentra.errors import Refused, RejectedPayload, Unreachable
 from decentra.host.admin_client import AdminClient
 from decentra.host.expected_peers import count_expected
-from decentra.host.guests import has_invited_members, note_members
+from decentra.host.guests import note_members
 from decentra.protocol import log, participation, serialization, timing
 from decentra.protocol.auth.credentials import Token
 from decentra.runs.run_dir import RunDir
@@ -83,12 +83,14 @@ async def manage_invitees(run: RunDir, service: Service) -> None:
             await service.submit_command(invitee)
             with suppress(OSError):  # repeating the order has no effect
                 path.unlink()
-        if not service.coordinator.state.judges_guests and has_invited_members(run):
+        is_noted = run.members_note.exists()
+        state = service.coordinator.state
+        if is_noted and state.rules.aggregation.judges_guests and not state.judges_guests:
             await service.submit_command(log.MembersInvited())
-        if service.coordinator.state.judges_guests and not has_invited_members(run):
-            with suppress(OSError):  # `decentra invite` then warns without need
+        if state.judges_guests and not is_noted:
+            with suppress(OSError):  # the log has the same fact
                 note_members(run)
-        for invite in participation.expired_invites(service.coordinator.state, time.time()):
+        for invite in participation.expired_invites(state, time.time()):
             await service.submit_command(log.InviteClosed(invite))
         coordinator = service.coordinator
         num_invited = count_expected(run, coordinator.state, time.time())

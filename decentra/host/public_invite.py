@@ -1,8 +1,8 @@
 """Selects the invite that the run's web page shows to everyone who can open it.
 
-By default, the page shows an invite for a crowd if that was safe to post when it was
-created. `decentra invite` may run while the host is offline, so it notes its invite in the run's
-directory. The note has only the token, because the host's addresses can change.
+The page shows only invites that make guests, by default one for a crowd if that was safe to post
+when it was created. `decentra invite` may run while the host is offline, so it notes its invite in
+the run's directory. The note has only the token, because the host's addresses can change.
 """
 
 from contextlib import suppress
@@ -15,9 +15,10 @@ from decentra.protocol import serialization
 from decentra.protocol.auth.credentials import Token, get_token
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.bounds import Signed
+from decentra.protocol.log import TrustLevel
 from decentra.protocol.messages import Role
 from decentra.protocol.run_state import RunState
-from decentra.runs.run_dir import RunDir
+from decentra.runs.run_dir import MIN_CROWD, RunDir
 from decentra.storage.files import Folder
 
 NOTE_FILE = "public-invite"
@@ -40,9 +41,18 @@ def has_public_invite(run: RunDir) -> bool:
 
 
 def admits_only_guests(token: Token) -> bool:
-    """Returns whether a token lets several people train, and grants them no further rights."""
-    has_rights = token.is_trusted or token.max_experts or token.is_replacement
+    """Returns whether a token lets several guests train, and grants them no further rights."""
+    has_rights = (
+        token.rights.level is TrustLevel.MEMBER or token.max_experts or token.is_replacement
+    )
     return token.uses > 1 and token.role in (None, Role.TRAINER) and not has_rights
+
+
+def is_shown_by_default(run: RunDir, manifest: Manifest, state: RunState, token: Token) -> bool:
+    """Returns whether a new invite belongs on the page. An open run's page keeps its own."""
+    is_for_crowd = token.uses >= MIN_CROWD and admits_only_guests(token)
+    is_open = manifest.admission.mode == "open"
+    return is_for_crowd and not is_open and is_safe_to_post(run, manifest, state)
 
 
 def get_public_invite(

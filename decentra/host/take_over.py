@@ -11,6 +11,7 @@ missing files from the running peers.
 """
 
 import time
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import replace
@@ -22,6 +23,7 @@ from decentra.config.resolve import resolve
 from decentra.errors import ConfigError, IntegrityError
 from decentra.host.service import service_identity
 from decentra.ids import Digest
+from decentra.protocol import log
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import SignedLog, sign_entries
 from decentra.protocol.lineage import CommitId
@@ -117,21 +119,50 @@ def _sign_new_term(
 ) -> tuple[bytes, ...]:
     """Returns a signed log entry that starts a new term on top of `peer_log`.
 
-    The entry is a snapshot of the full run state, and keeps the revoked credentials of both
-    histories. It resolves a fork: running peers still hold the other history (`replaced`), and
-    without a higher term the new host would adopt that history from the first peer that connects.
+    The entry is a snapshot of the full run state, and keeps the organiser's decisions on access
+    from both histories. It resolves a fork: running peers still hold the other one (`replaced`),
+    and without a higher term the new host would adopt it from the first peer that connects.
     """
     certificate = identity.signed_certificate
     is_shorter = replaced.num_commits <= peer_log.state.num_commits
     snapshot = replace(
-        peer_log.state.snapshot(),
+        merge_access(peer_log.state, replaced),
         term=Term(*identity.chain.check_certificate(certificate).host),
         certificate=certificate,
-        revoked=tuple(sorted(peer_log.state.revoked | replaced.revoked)),
         abandoned_commit=replaced.last_commit if is_shorter else CommitId(),
     )
     position = peer_log.position
     return tuple(sign_entries(identity.service_key, identity.chain.run_id, position, [snapshot]))
+
+
+def merge_access(kept: RunState, replaced: RunState) -> log.Snapshot:
+    """Returns a snapshot of `kept` with the revocations, closures and promotions of both histories.
+
+    The histories have no common order, so admission is closed if it is closed in either.
+    """
+    revoked = kept.revoked | replaced.revoked
+    members = dict(kept.members)
+    invite_uses = Counter(kept.invite_uses)
+    for peer, promoted in replaced.members.items():
+        if not promoted.is_promoted:
+            continue
+        # A promotion belongs to a key. In the other history, a stranger may have the same name.
+        if peer in members:
+            members[peer] = replace(members[peer], is_promoted=True)
+        elif peer not in revoked and kept.find_member(promoted.name) is None:
+            members[peer] = log.Member(
+                peer, promoted.role, promoted.name, promoted.rights, is_promoted=True
+            )
+            invite_uses[promoted.rights.invite] += 1
+    return replace(
+        kept.snapshot(),
+        members=tuple(members.values()),
+        invite_uses=tuple(sorted(invite_uses.items())),
+        revoked=tuple(sorted(revoked)),
+        closed_invites=tuple(sorted(kept.closed_invites | replaced.closed_invites)),
+        is_admission_closed=kept.is_admission_closed or replaced.is_admission_closed,
+        judges_guests=kept.judges_guests or replaced.judges_guests,
+    )
 
 
 def _load_manifest(run: RunDir, peer: Folder) -> Manifest:

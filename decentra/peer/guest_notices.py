@@ -11,8 +11,8 @@ NUM_CONFIRMING_DELTAS = 3  # A single delta can fail by chance, so a change must
 # The list of peers arrives in parts, and members take a moment to reconnect to a restarted host.
 MIN_ALONE_S = 5.0
 GUEST = (
-    "this peer is a guest, because its invite is not personal. Its work counts once its deltas "
-    "agree with those of the run's members, which takes a few rounds"
+    "this peer is a guest. Its work counts once its deltas agree with those of the run's members, "
+    "which takes a few rounds"
 )
 PROMOTED = "the organiser has made this peer a member, so its work always counts"
 NO_MEMBER = "no member is training, and rounds need one. This peer's work does not count until then"

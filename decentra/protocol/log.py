@@ -19,6 +19,7 @@ This module performs no I/O.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Annotated, ClassVar
 
 from pydantic import Field
@@ -58,6 +59,20 @@ from decentra.protocol.messages import (
 from decentra.protocol.shards import DealtShard
 
 
+class TrustLevel(StrEnum):
+    """How far a run trusts a peer.
+
+    A member is protected only against mistakes. A guest may be an attacker, so its deltas are
+    judged against the members' where that is possible. See `RunState.is_guest`.
+    """
+
+    MEMBER = "member"
+    GUEST = "guest"
+
+
+StatedLevel = Annotated[TrustLevel | None, Field(exclude_if=lambda value: value is None)]
+
+
 @dataclass(frozen=True, slots=True)
 class Rights:
     """The permissions that a peer's invite grants.
@@ -68,12 +83,20 @@ class Rights:
         is_trusted: Whether the peer may act as a reducer.
         max_experts: The maximum number of MoE experts that the peer may choose for itself; 0 if it
             gets the default assignment.
+        stated_level: The peer's trust level. None without an invite, and before format 16.
     """
 
     invite: Label = ""
     is_personal: bool = False
     is_trusted: bool = False
     max_experts: Count = 0
+    stated_level: StatedLevel = None
+
+    @property
+    def level(self) -> TrustLevel:
+        """The trust level. Unless it is stated, single-use and trusted invites make members."""
+        is_vouched_for = self.is_personal or self.is_trusted
+        return self.stated_level or (TrustLevel.MEMBER if is_vouched_for else TrustLevel.GUEST)
 
 
 NO_RIGHTS = Rights()
@@ -83,7 +106,8 @@ NO_RIGHTS = Rights()
 class Admitted:
     """Records that a peer has joined the run, or that a member has used another invite.
 
-    If `replaces` is set, the new peer inherits the name and the experts of that member.
+    If `replaces` is set, the new peer inherits the name and the experts of that member. If the
+    peer is not new or replaces another, `rights` has its existing trust level, not the invite's.
     """
 
     TAG: ClassVar[str] = "admitted"
@@ -306,7 +330,7 @@ class MembersInvited:
 
 @dataclass(frozen=True, slots=True)
 class Promoted:
-    """Records that the named guest is treated like a peer with a personal invite."""
+    """Records that the organiser has made the named guest a member."""
 
     TAG: ClassVar[str] = "promoted"
 
@@ -532,6 +556,12 @@ class Member:
     def is_personal(self) -> bool:
         """Whether the peer has used a single-use invite, or has been promoted."""
         return self.is_promoted or any(rights.is_personal for rights in self.all_rights)
+
+    @property
+    def level(self) -> TrustLevel:
+        """The peer's trust level, whether or not the run judges its guests."""
+        was_personal = self.rights.stated_level is None and self.is_personal
+        return TrustLevel.MEMBER if self.is_promoted or was_personal else self.rights.level
 
     @property
     def all_rights(self) -> tuple[Rights, ...]:

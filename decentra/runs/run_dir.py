@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from decentra.config import Manifest, manifest_from_bytes
+from decentra.config.formats import Feature
 from decentra.config.resolve import resolve
 from decentra.data.files import check_permitted
 from decentra.deltas.fragments.layout import Layout, unpack_layout
@@ -33,6 +34,7 @@ from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_a
 from decentra.runtime.units import DAY_S
 from decentra.storage.files import Folder
 lazy from decentra.protocol.auth.credentials import Token, get_token, sign_token
+lazy from decentra.protocol.log import TrustLevel
 
 MANIFEST_FILE = "manifest.json"
 # Files in the host's folder.
@@ -42,6 +44,7 @@ LOG_FILE = "log.db"
 CERTIFICATE_FILE = "certificate"
 RUN_PUBLIC_KEY_FILE = "run.public"
 
+MIN_CROWD = 10  # An invite for fewer peers is assumed to go to people whom the organiser knows.
 MAX_INVITE_FILE_BYTES = 1 << 20
 # Longer input could be part of a secret invite, so errors quote it only if it looks like a path
 # (contains "/"), and then only its first 200 characters.
@@ -69,6 +72,7 @@ class RunDir:
             tokenizer files. Each file is named after its content hash.
         host: The folder with the host's keys, the run log and the host's copy of the weights.
         invitees: The folder with the invited peers that the host has not been told about yet.
+        members_note: A file that exists once the run's guests are to be judged.
     """
 
     def __init__(self, root: Path) -> None:
@@ -78,6 +82,7 @@ class RunDir:
         self.initial_checkpoint = root / "initial_checkpoint"
         self.host = root / "host"
         self.invitees = self.host / "invitees"
+        self.members_note = self.invitees / "members"
 
     def manifest(self) -> Manifest:
         """Reads the manifest.
@@ -184,8 +189,9 @@ class RunDir:
         """Returns an invite for a user who passes the run directory in place of an invite.
 
         If the host printed an invite for `name`, that invite is returned. Otherwise, a new
-        single-use invite is created that is valid for one day. If the run key is missing, or the
-        host's first invite admits everyone, that invite is returned instead.
+        single-use invite is created that is valid for one day. It makes a member, or in an open run
+        a guest. If the run key is missing, or the host's first invite admits everyone, that invite
+        is returned instead.
 
         Raises:
             ConfigError: No host has run in this folder.
@@ -197,8 +203,30 @@ class RunDir:
         first = self._saved_invites()[0]
         if not (self.run_key_file.exists() and first.token):
             return replace(first, bootstrap=bootstrap, services=services)
+        return self.make_invite(self._new_token(), bootstrap=bootstrap, services=services)
+
+    def _new_token(self) -> Token:
+        """Returns a token for a user of this directory."""
+        manifest = self.manifest()
         token = Token(uses=1, expires_at_s=expiry_after(days=1.0))
-        return self.make_invite(token, bootstrap=bootstrap, services=services)
+        if manifest.has(Feature.TRUST_LEVELS):
+            is_open = manifest.admission.mode == "open"
+            return replace(token, stated_level=TrustLevel.GUEST if is_open else TrustLevel.MEMBER)
+        # In an earlier format, friends who share the host's invite are guests. A single-use invite
+        # would make the only member, without whom no round could complete.
+        shared = self.host_token()
+        is_for_friends = shared and 1 < shared.uses < MIN_CROWD and not shared.is_trusted
+        if is_for_friends and manifest.outer.judges_guests and not self.members_note.exists():
+            return replace(token, uses=2)
+        return token
+
+    def host_token(self) -> Token | None:
+        """Returns the token of the first invite that the host has last printed, if there is one."""
+        saved = self._saved_invites()
+        try:
+            return get_token(saved[0]) if saved else None
+        except Refused:
+            return None
 
     def make_invite(
         self, token: Token | None, *, bootstrap: Sequence[str], services: Sequence[str]

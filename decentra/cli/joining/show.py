@@ -44,7 +44,9 @@ lazy from decentra.deltas.fragments.layout import Layout
 lazy from decentra.deltas.fragments.unshared import describe_names, to_patterns
 lazy from decentra.devices.forecast import forecast_resources
 lazy from decentra.ids import BUFFER_MODULES
+lazy from decentra.protocol.auth.credentials import get_token
 lazy from decentra.protocol.auth.invite import Invite, is_invite
+lazy from decentra.protocol.log import TrustLevel
 lazy from decentra.protocol.modes import new_run_state
 lazy from decentra.protocol.run_state import RunState
 lazy from decentra.runs.descriptions import base_model_name
@@ -305,6 +307,8 @@ def _describe_joining(source: str, invite: Invite, manifest: Manifest) -> str:
     introduction = "join with:"
     if organiser_folder(source) is not None:
         argument = invite.for_others().encode()
+        level = get_token(invite).rights.level if invite.token else TrustLevel.GUEST
+        introduction = f"join as a {level} with:"
     elif is_invite(source):
         argument = "INVITE"
         introduction = "save the invite to a file, and pass its path as INVITE:"

@@ -1,6 +1,6 @@
 """`decentra admission` and `decentra promote`, which control a run's guests.
 
-A guest is a peer with a shared or open invite. A member has a personal invite, or was promoted.
+An invite makes either members or guests. Afterwards, only `promote` changes a peer's trust level.
 """
 
 from typing import Annotated
@@ -26,7 +26,7 @@ def admission(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Close a run to new guests, or reopen it.
+    """Close a run to new peers with a shared or open invite, or reopen it.
 
     While admission is closed, peers that have joined can stay and come back, and personal invites
     still work. Shared and open invites still give read access. The host must be running.
@@ -47,7 +47,7 @@ def promote(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Make a guest a member, as if it had joined with a personal invite.
+    """Make a guest a member. No other command changes a peer's trust level.
 
     A member's work always counts, and the guests' work is checked against it, so a member can
     damage the model. Anyone can choose any free name: ask the person which name their peer has.

@@ -13,7 +13,7 @@ import typer
 
 from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, VerboseOpt, app, configure_logging
 from decentra.cli.help import with_option_groups
-from decentra.cli.organising.invite import TrustedOpt, UsesOpt
+from decentra.cli.organising.invite import MembersOpt, TrustedOpt, UsesOpt
 from decentra.cli.output import format_join_command, print_json, print_note
 from decentra.runtime import activity, streams
 from decentra.runtime.system import shell_command
@@ -25,7 +25,7 @@ lazy from decentra.gossip.p2p.address import parse_node_address
 lazy from decentra.host.app import HostAddresses, HostOptions, run_host
 lazy from decentra.host.endpoint import choose_address
 lazy from decentra.host.interfaces import is_local_address, wildcard_address
-lazy from decentra.host.invites import Invitees, parse_names
+lazy from decentra.host.invites import Invitees, parse_level, parse_names
 lazy from decentra.host.publishing import PublishingOptions
 lazy from decentra.host.screen import HostScreen
 lazy from decentra.hub.upload import check_can_upload
@@ -41,7 +41,7 @@ SERVICE_PORT = 7411
 
 
 OPTION_GROUPS = {
-    "Common options": "--invite --uses --address --via",
+    "Common options": "--invite --uses --members --public --address --via",
     "Network": "--no-upnp --listen --service-port --bootstrap-port --page-port --page-listen",
     "Publishing": "--install-from --export-every --keep-exports --push-to-hub --report-to",
 }
@@ -112,6 +112,15 @@ def host(
         ),
     ] = None,
     uses: UsesOpt = None,
+    is_for_members: MembersOpt = False,
+    is_public: Annotated[
+        bool,
+        typer.Option(
+            "--public",
+            help="make guests, and show a multi-use or open invite on the run's web page, unless "
+            "the page has had one before",
+        ),
+    ] = False,
     trusted: TrustedOpt = False,
     take_over: Annotated[
         Path | None,
@@ -180,12 +189,13 @@ def host(
 
     run = RunDir(run_dir)
     choice = choose_address(address, listen, allows_upnp=not no_upnp)
+    level = parse_level(is_for_members=is_for_members, is_public=is_public)
     options = HostOptions(
         address=choice,
         listen_host=normalise_host(listen or wildcard_address(choice.host)),
         bootstrap_port=bootstrap_port,
         service_port=service_port,
-        invitees=Invitees(parse_names(invite), uses, trusted),
+        invitees=Invitees(parse_names(invite), uses, trusted, level),
         page_port=page_port,
         page_listen_host=normalise_host(page_listen),
         relay=None if via is None else str(parse_node_address(via)),
@@ -234,6 +244,7 @@ def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
             "ok": True,
             "invite": next(iter(invites.values()), None),
             "invites": {name: invite for name, invite in invites.items() if name},
+            "level": addresses.level,
             "bootstrap": list(addresses.bootstrap),
             "services": list(endpoint.services),
             "forwarded_ports": list(endpoint.forwarded_ports),
@@ -316,7 +327,7 @@ def _print_as_text(
             hint = "This run is open, so this invite admits everyone who has it."
         elif (uses or 1) > 1:
             hint = f"This invite admits {uses} peers, and anyone who has it can join."
-        paragraphs.append(f"{hint} To invite another peer: {invite_command}")
+        paragraphs.append(f"{hint} {addresses.level_note} To invite another peer: {invite_command}")
     if addresses.public_invite and addresses.page_url and addresses.end_reason is None:
         paragraphs.append("The run's page shows an invite, so everyone who can open it can join.")
     if addresses.waits_for:

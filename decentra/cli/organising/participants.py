@@ -47,7 +47,7 @@ def allow(
 
     Normally, a delta is clipped if it is an outlier compared with the other peers' deltas. Use this
     command for a peer with a much faster machine, far more data or different topics. An exempt
-    peer can damage the model.
+    peer can damage the model. If the run checks its guests, promote a guest first.
     """
     organiser = AdminClient(RunDir(run_dir), service)
     print_answer(run_once(lambda: organiser.allow(name)), as_json=as_json)

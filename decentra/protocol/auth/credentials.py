@@ -36,7 +36,7 @@ from decentra.protocol.auth.keys import (
     is_signed,
 )
 from decentra.protocol.bounds import Count, Label, Signed
-from decentra.protocol.log import NO_RIGHTS, Rights
+from decentra.protocol.log import NO_RIGHTS, Rights, StatedLevel
 from decentra.protocol.messages import Role
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.protobuf import dump, parse
@@ -159,6 +159,7 @@ class Token:
         max_experts: The number of MoE experts that the joining peer may choose freely.
         is_replacement: Whether the joining peer replaces the existing peer called `name`. The
             existing peer is then revoked.
+        stated_level: The trust level of a new peer. None before format 16; see `Rights.level`.
     """
 
     uses: Count
@@ -169,11 +170,12 @@ class Token:
     is_trusted: bool = False
     max_experts: Count = 0
     is_replacement: bool = False
+    stated_level: StatedLevel = None
 
     @property
     def rights(self) -> Rights:
         """The permissions of a peer that joins with this token."""
-        return Rights(self.id, self.uses == 1, self.is_trusted, self.max_experts)
+        return Rights(self.id, self.uses == 1, self.is_trusted, self.max_experts, self.stated_level)
 
 
 # ---------------------------------------------------------------- Signing and verification
@@ -306,7 +308,8 @@ def sign_manifest(run_key: Keypair, manifest: Manifest) -> bytes:
 
 def sign_token(run_key: Keypair, run: RunId, token: Token) -> bytes:
     """Returns the signature followed by the msgpack-encoded token, a compact form for invites."""
-    body: bytes = msgpack.packb(astuple(token))
+    values = astuple(token)
+    body: bytes = msgpack.packb(values if token.stated_level else values[:-1])
     return run_key.sign(signature_purpose(TOKEN_KIND, run), body) + body
 
 

@@ -10,7 +10,7 @@ The server verifies all signatures before these checks run. This module performs
 
 import shlex
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from decentra.errors import (
     ConfigError,
@@ -94,14 +94,16 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
     previous = state.find_member(applicant.name) if applicant.is_replacement else None
     if previous is not None and previous.peer != state.host:
         _check_role(previous, applicant.role)
+        rights = _with_level_of(state, previous, applicant)
         return log.Admitted(applicant.peer, previous.role, previous.name, rights, previous.peer)
-    is_guest = not (rights.is_personal or rights.is_trusted)
-    if is_guest and state.is_admission_closed and not applicant.was_admitted:
+    is_shared = not (rights.is_personal or rights.is_trusted)
+    if is_shared and state.is_admission_closed and not applicant.was_admitted:
         raise Refused(
             "the organiser has closed this run to new peers; try again later, or ask for a "
             "personal invite. If you have joined before, use the same --name and --dir as then"
         )
     _check_not_duplicate(membership, applicant)
+    is_guest = rights.level is log.TrustLevel.GUEST
     if _is_full(state, membership.slot_holders(now, with_expected=True), is_guest=is_guest):
         raise Refused(_describe_full(state))
     return log.Admitted(applicant.peer, applicant.role, _unique_name(state, applicant), rights)
@@ -138,7 +140,22 @@ def _record_new_invite(
         _check_invite_capacity(state, applicant)
     except Refused:
         return None  # the invite is closed or used up, but a member does not need one
-    return log.Admitted(member.peer, member.role, member.name, applicant.rights)
+    return log.Admitted(
+        member.peer, member.role, member.name, _with_level_of(state, member, applicant)
+    )
+
+
+def _with_level_of(state: RunState, member: log.Member, applicant: Applicant) -> log.Rights:
+    """Returns the rights of the applicant's invite, at the trust level that `member` has now."""
+    level = state.get_level(member.peer)
+    rights = applicant.rights
+    is_guest = level is log.TrustLevel.GUEST
+    if state.rules.admission.has_fixed_levels:
+        return replace(rights, stated_level=level, is_trusted=rights.is_trusted and not is_guest)
+    if is_guest and applicant.is_replacement and state.rules.aggregation.judges_guests:
+        # This log cannot state a level, and either right would imply a member.
+        return replace(rights, is_personal=False, is_trusted=False)
+    return rights
 
 
 def check_hello(membership: Membership, hello: Hello, now: float) -> None:
@@ -218,8 +235,11 @@ def _check_not_duplicate(membership: Membership, applicant: Applicant) -> None:
     """
     state = membership.state
     existing = state.find_member(applicant.name)
+    if existing is None or existing.peer == state.host:
+        return
     # A guest can choose any free name, which must not keep out the person who is invited by it.
-    if existing is None or existing.peer == state.host or state.is_guest(existing.peer):
+    is_guest = state.get_level(existing.peer) is log.TrustLevel.GUEST
+    if is_guest and state.rules.aggregation.judges_guests:
         return
     is_missed = existing.name in state.participants and not membership.has_stream(existing.peer)
     if applicant.is_named or is_missed:

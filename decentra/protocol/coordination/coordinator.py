@@ -238,7 +238,8 @@ class Coordinator:
                 return [] if state.judges_guests else self._write(command, now)
             case log.Promoted() if not state.rules.admission.promotion_refusal:
                 member = state.find_member(command.name)
-                return [] if member is None or member.is_personal else self._write(command, now)
+                is_guest = member is not None and member.level is log.TrustLevel.GUEST
+                return self._write(command, now) if is_guest else []
             case log.Rollback():
                 return self._roll_back(command, now)
             case log.Participant():

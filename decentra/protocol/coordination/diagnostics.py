@@ -24,8 +24,8 @@ NUM_RECENT_DELTAS = 32  # the number of deltas per trainer in `ClippingHistory`
 NUM_TIMED_ROUNDS = 8
 STALL_FACTOR = 10  # A round is stalled if it takes this many times longer than all recent rounds.
 NO_MEMBER = (
-    "only guests are training, and rounds need a member to check them against. To make a guest "
-    "whom you know a member: decentra promote RUN_DIR NAME"
+    "only guests are training, and rounds need a member to check them against. Start a "
+    "member's peer, or make a guest whom you know a member: decentra promote RUN_DIR NAME"
 )
 LOST_WEIGHTS = (
     "the host is missing the newest weights and is waiting to download them from a peer; "
@@ -85,8 +85,10 @@ class RoundTimer:
         """Returns whether a started run is blocked, or is far slower than in recent rounds."""
         state = recovery.membership.state
         age_s = now - self.round_started_at
-        if state.is_over or not state.num_commits or age_s < NOTABLE_WAIT_S:
+        if state.is_over or age_s < NOTABLE_WAIT_S:
             return False
+        if not state.num_commits:
+            return state.may_merge and _has_only_guests(recovery.membership)
         trainers = recovery.membership.without_guests(recovery.membership.active_trainers())
         if progress.is_held_up or recovery.lost_since or not trainers:
             return True
@@ -149,6 +151,12 @@ def _describe_ending(recovery: Recovery, progress: ClockView) -> str:
     cause = "the host's disk is full; " if _is_disk_full(recovery.membership) else ""
     hint = "; to end it without them: decentra stop RUN_DIR" if progress.is_notable else ""
     return cause + progress.waits_for + hint
+
+
+def _has_only_guests(membership: Membership) -> bool:
+    """Returns whether guests are training, and no member is connected that could join them."""
+    members = membership.without_guests(membership.present_trainers())
+    return bool(membership.active_trainers()) and not members
 
 
 def _is_disk_full(membership: Membership) -> bool:

@@ -129,7 +129,8 @@ def _judges_guests(known: Manifest) -> bool:
     outer = known.outer
     if "judges_guests" in outer.model_fields_set:
         return outer.judges_guests
-    return known.dataset is not None and outer.clipping and not known.placement.has_fixed_shares
+    has_common_data = known.dataset is not None and not known.allow_own_data
+    return has_common_data and outer.clipping and not known.placement.has_fixed_shares
 
 
 def _round_settings(known: Manifest, costs: RoundCosts) -> Settings:

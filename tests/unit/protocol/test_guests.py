@@ -7,6 +7,7 @@ import pytest
 from decentra.config import AdmissionSpec, OuterSpec
 from decentra.deltas.verdicts import Verdict
 from decentra.errors import Refused
+from decentra.host.take_over import merge_access
 from decentra.ids import PeerId
 from decentra.protocol import log, pacing
 from decentra.protocol.coordination.admission import Applicant
@@ -108,6 +109,34 @@ def test_a_run_with_only_guests_says_that_it_needs_a_member():
     run.join("cleo")
     run.coordinator.handle(id_of("anna"), Goodbye("left"), 0.0)
     assert run.coordinator.waits_for(0.0) == NO_MEMBER
+
+
+def test_a_run_whose_invited_members_never_come_is_stalled():
+    run = GuestRun()
+    run.command(log.MembersInvited())
+    assert not run.coordinator.is_stalled(600.0)
+    run.join("cleo")
+    assert run.coordinator.is_stalled(600.0)
+    assert run.coordinator.waits_for(600.0) == NO_MEMBER
+
+
+def test_a_take_over_across_a_fork_keeps_promotions_and_closures():
+    kept, replaced = GuestRun("anna"), GuestRun("anna")
+    for run in (kept, replaced):
+        run.join("cleo")
+    kept.coordinator.admit(Applicant(BEN, Role.TRAINER, "p", "ben"), 0.0)
+    for name in ("ben", "dora"):
+        replaced.join(name)
+    for name in ("ben", "cleo", "dora"):
+        replaced.command(log.Promoted(name))
+    replaced.command(log.AdmissionChanged(is_closed=True))
+    replaced.command(log.InviteClosed("crowd"))
+
+    merged = folded(PUBLIC_RUN, [merge_access(kept.state, replaced.state)])
+    members = merged.trainers_at(log.TrustLevel.MEMBER)
+    assert {member.name for member in members} == {"anna", "cleo", "dora"}
+    assert merged.is_guest(BEN)  # another key has taken the name of a promoted peer
+    assert (merged.is_admission_closed, merged.closed_invites) == (True, {"crowd"})
 
 
 def test_the_end_of_a_run_waits_for_no_guest():
