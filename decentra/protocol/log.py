@@ -553,15 +553,12 @@ class Member:
     num_judged: Annotated[Count, Field(exclude_if=lambda value: value == 0)] = 0
 
     @property
-    def is_personal(self) -> bool:
-        """Whether the peer has used a single-use invite, or has been promoted."""
-        return self.is_promoted or any(rights.is_personal for rights in self.all_rights)
-
-    @property
     def level(self) -> TrustLevel:
         """The peer's trust level, whether or not the run judges its guests."""
-        was_personal = self.rights.stated_level is None and self.is_personal
-        return TrustLevel.MEMBER if self.is_promoted or was_personal else self.rights.level
+        was_personal = any(rights.is_personal for rights in self.earlier_rights)
+        if self.is_promoted or (was_personal and self.rights.stated_level is None):
+            return TrustLevel.MEMBER
+        return self.rights.level
 
     @property
     def all_rights(self) -> tuple[Rights, ...]:
