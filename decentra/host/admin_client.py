@@ -31,7 +31,7 @@ from decentra.runtime.system import DiscardedEvents
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
 lazy from decentra.averaging.service import Service
 lazy from decentra.host.service import averaging_service
-lazy from decentra.runs.reading.folder_reader import read_run_state
+lazy from decentra.runs.reading.host_log import read_run_state
 lazy from decentra.runs.reading.reader import open_reader
 
 STATE_TIMEOUT_S = 5.0  # for commands that also work without the host

@@ -16,7 +16,8 @@ from decentra.monitoring.status import build_status
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.coordination.views import make_view
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.runs.reading.folder_reader import open_run_folder, read_run_state
+from decentra.runs.reading.folder_reader import open_run_folder
+from decentra.runs.reading.host_log import read_run_state
 from decentra.runs.reading.reader import HostReader
 from decentra.runs.reading.sources import HostOrPeers
 from decentra.runs.run_dir import RunDir

@@ -50,7 +50,7 @@ lazy from decentra.protocol.log import TrustLevel
 lazy from decentra.protocol.modes import new_run_state
 lazy from decentra.protocol.run_state import RunState
 lazy from decentra.runs.descriptions import base_model_name
-lazy from decentra.runs.reading.folder_reader import read_run_state
+lazy from decentra.runs.reading.host_log import read_run_state
 lazy from decentra.runs.reading.reader import open_reader
 lazy from decentra.runs.removal import describe_withdrawal, withdrawal_report
 lazy from decentra.runs.run_dir import INVITE_FILE, MANIFEST_FILE, RunDir

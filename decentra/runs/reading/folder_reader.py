@@ -38,14 +38,13 @@ from decentra.protocol.messages import (
     Share,
     SwarmView,
 )
-from decentra.protocol.modes import new_run_state
 from decentra.protocol.requests import GetBlob
-from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
 from decentra.runs.cache import model_folder
 from decentra.runs.losses import without_discarded
+from decentra.runs.reading.host_log import load_trust, open_log_copy
 from decentra.runs.reading.reader import RunReader
-from decentra.runs.run_dir import LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
+from decentra.runs.run_dir import LOG_FILE, RunDir
 from decentra.runtime.logs import LogEvents
 from decentra.storage.evaluations import read_evaluations
 from decentra.storage.files import BlobStore, Folder, blob_path
@@ -193,7 +192,7 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
     """Opens the organiser's run directory. A host must have run in it at least once."""
     manifest = run.manifest()
     folder = Folder(run.host)
-    trust = _load_trust(run)
+    trust = load_trust(run)
     events = LogEvents(run=trust.run_id[:8])
     events.emit("reading-folder", reason=f"the host is offline; reading weights from {run.root}")
     replica = _replica_state(folder, "Start 'decentra host' once, to fetch the weights")
@@ -215,21 +214,6 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
             scratch / LOG_FILE,
         )
         yield FolderReader(manifest, events, trust, stored)
-
-
-def read_run_state(run: RunDir) -> RunState:
-    """Returns the state at the end of the log in the organiser's run directory, if it has a log."""
-    rules = resolve(run.manifest())
-    if not (run.host / LOG_FILE).is_file():
-        return new_run_state(rules)
-    signed_log = SignedLog(rules, _load_trust(run))
-    with _scratch_folder() as scratch:
-        _read_host_log(run.host / LOG_FILE, scratch, signed_log)
-    return signed_log.state
-
-
-def _load_trust(run: RunDir) -> TrustChain:
-    return TrustChain(run.manifest().run_id(), Folder(run.host).read(RUN_PUBLIC_KEY_FILE) or b"")
 
 
 @contextmanager
@@ -268,24 +252,12 @@ def _scratch_folder() -> Iterator[Path]:
 
 
 def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> RoundHistory:
-    """Loads the host's log into `signed_log` and returns the round history.
-
-    The log is read from a copy, because SQLite would lock the original.
-    """
-    for file in (path, path.with_name(f"{path.name}-wal")):
-        if file.is_file():
-            shutil.copyfile(file, scratch / file.name)
-    try:
-        with closing(LogStore(scratch / path.name)) as store:
-            history = read_history(signed_log.state.rules.weights, store)
-            first, tail = store.newest()
-            if signed_log.load(tail, str(path)).entries:
-                signed_log.load_earlier(entries_before(store, first))
-    except IntegrityError:
-        raise IntegrityError(
-            f"log {path} is corrupt, or is being written; "
-            "try again, or restore the file from your backup"
-        ) from None
+    """Loads the host's log into `signed_log` and returns the round history."""
+    with open_log_copy(path, scratch) as store:
+        history = read_history(signed_log.state.rules.weights, store)
+        first, tail = store.newest()
+        if signed_log.load(tail, str(path)).entries:
+            signed_log.load_earlier(entries_before(store, first))
     return history
 
 

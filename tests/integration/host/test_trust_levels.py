@@ -19,7 +19,7 @@ from decentra.protocol.auth.invite import parse_invite
 from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.log import TrustLevel
 from decentra.protocol.modes import new_run_state
-from decentra.runs.reading.folder_reader import read_run_state
+from decentra.runs.reading.host_log import read_run_state
 from decentra.runs.run_dir import MANIFEST_FILE
 from tests.support.guest_runs import PUBLIC_RUN
 from tests.support.hosting import hosted, new_run, run_scenario
