@@ -1,9 +1,10 @@
-"""Measures clipping with personal and with multi-use invites, for honest peers and attacks.
+"""Measures the members' bounds, for honest peers, mistakes and attacks.
 
     python -m tests.bench.personal_invites [--json]
 
 Simulated peers train a small classifier in a synchronous run. Each figure is the first peer's
-accuracy in percent, as the mean of seeds 0 to 2. The clipping was tuned on seeds 100 to 103.
+accuracy in percent, as the mean of seeds 0 to 2. The bounds were tuned on seeds 100 to 103.
+`personal` is for members, and `multi_use` for guests, whom such a run cannot judge.
 """
 
 from dataclasses import replace
@@ -14,9 +15,12 @@ from tests.support.classifier_group import ALL, HIGH, LOW, Group
 
 # With SGD, the high rate gives non-finite weights, which a peer never sends.
 PAIR = Group([ALL] * 2, [300] * 2, uses_adam=True)
+BESIDE_LARGE = Group([HIGH, HIGH, LOW], [300, 300, 3000])
 GROUPS = {
     "other_classes": Group([HIGH, LOW, LOW], [300] * 3),
     "other_classes_converged": Group([HIGH, LOW, LOW], [3000] * 3),
+    "beside_large": BESIDE_LARGE,
+    "beside_large_unclipped": replace(BESIDE_LARGE, is_clipped=False),
     "same_classes": Group([ALL] * 3, [300] * 3),
     "reversed": Group([ALL] * 4, [300] * 4, attack=Attack("reversed")),
     "reversed_3": Group([ALL] * 4, [300] * 4, attack=Attack("reversed", scale=3)),
@@ -38,7 +42,7 @@ def main() -> None:
     figures = {
         name: {
             "personal": accuracy_of_first_peer(group),
-            "multi_use": accuracy_of_first_peer(replace(group, is_personal=False)),
+            "multi_use": accuracy_of_first_peer(replace(group, are_guests=True)),
         }
         for name, group in GROUPS.items()
     }

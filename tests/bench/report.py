@@ -64,6 +64,7 @@ BENCHMARKS = {
     "network": Benchmark("network", "pretraining", is_resumable=False),
     "step.cpu": Benchmark("step --only cpu --jobs 3", None, is_resumable=False),
     "step.gpu": Benchmark("step --only gpu", None, is_resumable=False),
+    "aggregation": Benchmark("aggregation", "fast host", is_resumable=False),
     "round": Benchmark("round", "sync pretraining", is_resumable=False),
 }
 PRODUCT_FILES = "decentra/*.py"  # git's asterisk also matches folders

@@ -16,6 +16,7 @@ from tests.support.command_line import REPOSITORY
 # The quick modes of the others take many minutes.
 QUICK_BENCHMARKS = (
     "ages",
+    "aggregation",
     "capacity",
     "experts",
     "federated",
