@@ -57,7 +57,9 @@ BENCHMARKS = {
     "pretraining.plans": Benchmark("pretraining --only plans", "fast host"),
     "pretraining.scaling": Benchmark("pretraining --only scaling", "fast host"),
     "capacity.lengths": Benchmark("capacity --steps 1500,6000 --jobs 1", "fast host"),
-    "hostile.clipping": Benchmark("hostile --only attacks,crowd,honest --jobs 1", "pretraining"),
+    "hostile.clipping": Benchmark(
+        "hostile --only attacks,crowd,honest --seeds 2 --jobs 1", "pretraining"
+    ),
     "hostile.guests": Benchmark("guests", "pretraining"),
     "personal_invites": Benchmark("personal_invites", "own loop", is_resumable=False),
     "leakage": Benchmark("leakage", "pretraining", is_resumable=False),

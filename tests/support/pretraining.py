@@ -12,6 +12,7 @@ import torch
 from decentra.config import Manifest, merge_settings, parse_config
 from decentra.deltas.fragments.layout import Layout
 from decentra.models.building import build_empty, read_tensor
+from decentra.models.head_loss import HeadLoss
 from decentra.models.hf.meta_model import build_meta_model
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.optimizer import make_optimizer
@@ -78,9 +79,11 @@ class Pretraining:
         make = make_adamw if name == "adamw" else partial(make_optimizer, name=name)
         optimizer = make(module, ARGUMENTS | manifest.sft)
         schedule = Schedule(manifest.sft)
+        head_loss = HeadLoss(module)
 
         def step(number: int) -> None:
-            backward(module.train(), windows.next_batch(batch_size or manifest.batch_size))
+            tokens_BT1 = windows.next_batch(batch_size or manifest.batch_size)
+            backward(module.train(), tokens_BT1, head_loss)
             optimizer_step(optimizer, manifest.inner_lr * schedule.factor(number, progress=0))
 
         return Learner(step, speed * manifest.stop.rounds * manifest.rounds.inner_steps)

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentra.models.head_loss import HeadLoss
 from decentra.models.moe.experts import unfreeze_experts
 from decentra.models.scratch import training_loss
 
@@ -65,9 +66,9 @@ def as_batch(tokens_BT1: Tensor) -> dict[str, Tensor]:
     return {"input_ids": tokens_BT1, "labels": tokens_BT1}
 
 
-def backward(model: Any, tokens_BT1: Tensor) -> float:
+def backward(model: Any, tokens_BT1: Tensor, head_loss: HeadLoss | None = None) -> float:
     """Computes and clips the gradients of a batch, and returns its cross entropy."""
-    loss = training_loss(model, as_batch(tokens_BT1))
+    loss = training_loss(model, as_batch(tokens_BT1), head_loss=head_loss)
     loss.total.backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), MAX_GRAD_NORM)
     return loss.cross_entropy.item()
