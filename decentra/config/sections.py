@@ -181,8 +181,8 @@ class RoundSpec(FrozenConfig):
         None,
         ge=1,
         le=4096,
-        description="number of CPU cores on the host, used for time estimates; default: assume "
-        "as many cores as the host can use",
+        description="number of CPU cores on the host, used to estimate its time and memory; "
+        "default: assume 4. The host itself uses all of its cores",
     )
     min_interval_s: float | None = Field(
         None,

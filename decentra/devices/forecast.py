@@ -11,6 +11,7 @@ Terms:
 """
 
 from dataclasses import replace
+from math import inf
 
 from decentra.config import Manifest, RunKind, bytes_per_s
 from decentra.config.resolve import resolve
@@ -51,9 +52,7 @@ CROWD_SIZE = 8
 LARGE_HIDDEN_SIZE = 256
 MAX_TUNING_LR = 2e-4
 HOST_PROCESS_BYTES = 0.5e9
-# The host uses one thread per this many weights, limited by its CPU cores.
-WEIGHTS_PER_HOST_THREAD = 8 * MAX_ELEMENTS
-MAX_HOST_THREADS = 8
+ASSUMED_HOST_CORES = 4
 JUDGE_BYTES_PER_WEIGHT = 2.3  # The guests' drift in bf16, and the last update.
 # The following constants are numbers of fp32 copies of the respective tensors.
 HOST_THREAD_COPIES = 12.0  # Working memory for the fragment that one thread processes (estimated).
@@ -117,7 +116,7 @@ def round_costs(manifest: Manifest) -> RoundCosts:
         min_interval_s=rules.pacing.min_interval_s,
         peer_bytes_per_s=bytes_per_s(rounds.up),
         host_bytes_per_s=bytes_per_s(rounds.host_uplink),
-        num_host_threads=min(max_host_threads(manifest), rounds.host_cores or MAX_HOST_THREADS),
+        num_host_threads=_expected_host_threads(manifest),
     )
 
 
@@ -273,8 +272,7 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     num_trainable = size.trainable_dense + size.trainable_experts
     num_mapped = size.trainable_experts if is_large(size) else 0
     num_in_host_memory = SIDECAR_COPIES * (num_trainable - num_mapped) + num_mapped
-    fragment_size = max(MAX_ELEMENTS, num_trainable / MAX_FRAGMENTS)
-    num_in_host_memory += (max_host_threads(manifest) - 1) * HOST_THREAD_COPIES * fragment_size
+    num_in_host_memory += (_expected_host_threads(manifest) - 1) * _weights_per_thread(manifest)
     retention = make_retention(resolve(manifest))
     host_copies = HOST_DISK_COPIES + COPIES_PER_CHECKPOINT * retention.max_checkpoints()
     host_copies += max_states(retention) * _num_state_vectors(manifest)
@@ -347,14 +345,27 @@ def newcomer_download_s(manifest: Manifest) -> float:
     return initial_download_bytes(manifest) / bytes_per_s(manifest.rounds.host_uplink)
 
 
-def max_host_threads(manifest: Manifest) -> int:
-    """Returns the maximum number of fragments that the host processes in parallel.
+def count_host_threads(manifest: Manifest, num_cores: int, spare_bytes: float) -> int:
+    """Returns the number of fragments that the host processes in parallel.
 
-    The host's memory estimate assumes that all of these threads are active.
+    It uses every core, as far as the model has fragments of full size, and the working memory of
+    the further threads fits into half of `spare_bytes`.
     """
     size = manifest.model.size
-    num_threads = (size.trainable_dense + size.trainable_experts) // WEIGHTS_PER_HOST_THREAD
-    return max(1, min(num_threads, MAX_HOST_THREADS))
+    num_fragments = (size.trainable_dense + size.trainable_experts) // MAX_ELEMENTS
+    num_fitting = 1 + spare_bytes / 2 / (FLOAT_BYTES * _weights_per_thread(manifest))
+    return max(1, int(min(num_cores, num_fragments, num_fitting)))
+
+
+def _expected_host_threads(manifest: Manifest) -> int:
+    return count_host_threads(manifest, manifest.rounds.host_cores or ASSUMED_HOST_CORES, inf)
+
+
+def _weights_per_thread(manifest: Manifest) -> float:
+    """Returns the working memory of one of the host's threads, as a number of fp32 values."""
+    size = manifest.model.size
+    fragment_size = (size.trainable_dense + size.trainable_experts) / MAX_FRAGMENTS
+    return HOST_THREAD_COPIES * max(MAX_ELEMENTS, fragment_size)
 
 
 def uplink_warning(manifest: Manifest) -> str:

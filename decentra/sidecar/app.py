@@ -17,8 +17,8 @@ import torch
 
 from decentra.config import Manifest, PeerConfig, bytes_per_s
 from decentra.config.resolve import resolve
-from decentra.devices.forecast import describe_writes, max_host_threads
-from decentra.devices.memory import available_bytes
+from decentra.devices.forecast import count_host_threads, describe_writes
+from decentra.devices.memory import available_bytes, spare_memory_bytes
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
 from decentra.ids import PeerId, Principal, peer_seed
 from decentra.ipc.trainer_proxy import TrainerProxy
@@ -183,7 +183,9 @@ async def open_peer(
     gossip = await _open_gossip(stack, access, config, root, events)
     worker = Worker(is_large=access.layout.is_large)
     stack.callback(worker.close)
-    num_threads = min(count_cores(), max_host_threads(access.manifest)) if is_host else 1
+    num_threads = 1
+    if is_host:
+        num_threads = count_host_threads(access.manifest, count_cores(), spare_memory_bytes())
     # Processing fragments in parallel uses the cores better than torch's intra-op parallelism, so
     # torch gets only the remaining threads.
     torch.set_num_threads(max(1, torch.get_num_threads() // num_threads))

@@ -241,7 +241,7 @@ def init(
     ] = None,
     host_cores: Annotated[
         int | None,
-        typer.Option(min=1, help="number of CPU cores of the host; default: as many as it can use"),
+        typer.Option(min=1, help="number of CPU cores of the host, for the plan; default: 4"),
     ] = None,
     lr_decay: Annotated[
         float | None,
