@@ -55,7 +55,7 @@ class Feature(Enum):
     REQUIRED_TOOLS = "check for a row's tools"
     # Earlier, a peer with fewer steps than rounds sat some of them out.
     FULL_ROUNDS = "steps of every peer in every round"
-    LOGGED_AGREEMENT = "record of the members' agreement"
+    LOGGED_COSINE = "record of the members' cosine"
     # Earlier, single-use and trusted invites made members, and all others made guests.
     TRUST_LEVELS = "trust levels in its invites"
 
@@ -86,7 +86,7 @@ FORMATS: Mapping[int, tuple[Feature, ...]] = {
     16: (
         Feature.REQUIRED_TOOLS,
         Feature.FULL_ROUNDS,
-        Feature.LOGGED_AGREEMENT,
+        Feature.LOGGED_COSINE,
         Feature.TRUST_LEVELS,
     ),
 }

@@ -111,7 +111,7 @@ def _aggregation(manifest: Manifest) -> AggregationRules:
         clips_deltas=outer.clipping,
         max_weight=outer.max_weight,
         knows_steps=manifest.is_sync or manifest.has(Feature.DELTA_STEPS),
-        logs_agreement=manifest.has(Feature.LOGGED_AGREEMENT),
+        logs_member_cosine=manifest.has(Feature.LOGGED_COSINE),
         peak_lr=manifest.inner_lr,
         plausible_step=outer.plausible_step or manifest.inner_lr,
     )

@@ -117,7 +117,7 @@ class AggregationRules:
         clips_deltas: Whether deltas are clipped relative to each other.
         max_weight: The maximum averaging weight of a peer, as a multiple of the median.
         knows_steps: Whether the number of local steps in each delta is known.
-        logs_agreement: Whether the log records how well the members agree, for a later host.
+        logs_member_cosine: Whether the log records how well the members agree, for a later host.
         peak_lr: The peak inner learning rate of the first stage, if the run knows it.
         plausible_step: The typical change of a weight in one local step, if the run knows it.
     """
@@ -130,7 +130,7 @@ class AggregationRules:
     clips_deltas: bool
     max_weight: float
     knows_steps: bool
-    logs_agreement: bool
+    logs_member_cosine: bool
     peak_lr: float | None
     plausible_step: float | None
 

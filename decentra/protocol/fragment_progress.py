@@ -71,7 +71,9 @@ def _updated(
         limit=update.limit,
         reducer=update.reducer,
         residual=update.residual,
-        agreement=before.agreement if update.agreement is None else update.agreement,
+        member_cosine=before.member_cosine
+        if update.member_cosine is None
+        else update.member_cosine,
     )
 
 

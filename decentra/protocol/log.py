@@ -49,9 +49,9 @@ from decentra.protocol.messages import (
     NEVER_RESUMED,
     NO_DIGEST,
     NO_PEER,
-    Agreement,
     DataSize,
     GuestVerdict,
+    MemberCosine,
     ResumePoint,
     Role,
     Term,
@@ -235,7 +235,7 @@ class Update:
         limit: The limit on the norm of the fragment's next update. See `limits`.
         residual: The digest of the state that the reducer keeps for the next update, if any: the
             compression error (error feedback) and, from format 14 on, the outer momentum.
-        agreement: From format 16 on, the usual cosine between two members' deltas of a dense
+        member_cosine: From format 16 on, the usual cosine between two members' deltas of a dense
             fragment. A host that takes over judges the guests by it.
     """
 
@@ -250,7 +250,7 @@ class Update:
     step_fraction: Fraction = 1.0
     limit: Magnitude | None = None
     residual: Digest = NO_DIGEST
-    agreement: Agreement = None
+    member_cosine: MemberCosine = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -495,7 +495,7 @@ class FragmentState:
             `limits.get_limit` to get the effective limit.
         reducer: The reducer of the latest update.
         residual: The value of `Update.residual` in the latest update.
-        agreement: The latest `Update.agreement` that was not None.
+        member_cosine: The latest `Update.member_cosine` that was not None.
     """
 
     fragment: FragmentId
@@ -511,7 +511,7 @@ class FragmentState:
     limit: Magnitude | None = None
     reducer: PeerId = NO_PEER
     residual: Digest = NO_DIGEST
-    agreement: Agreement = None
+    member_cosine: MemberCosine = None
 
     @property
     def num_tokens(self) -> int:

@@ -52,7 +52,7 @@ NO_DIGEST = Digest("")
 NO_ENTRY_HASH = Digest("0" * 64)  # the "previous hash" of the first entry
 NO_CHANGE = Magnitude()
 
-Agreement = Annotated[Fraction | None, Field(exclude_if=lambda value: value is None)]
+MemberCosine = Annotated[Fraction | None, Field(exclude_if=lambda value: value is None)]
 GuestVerdict = Annotated[Verdict | None, Field(exclude_if=lambda value: value is None)]
 
 
@@ -269,7 +269,7 @@ class UpdateReport:
             compression error (error feedback) and, from format 14 on, the outer momentum.
         magnitude: The norm of the update, measured by the host peer.
         weights: The digest of the fragment's weights after the update, computed by the host peer.
-        agreement: The usual cosine between two members' deltas, by which guests are judged.
+        member_cosine: The usual cosine between two members' deltas, by which guests are judged.
     """
 
     TAG: ClassVar[str] = "update-report"
@@ -285,7 +285,7 @@ class UpdateReport:
     residual: Digest = NO_DIGEST
     magnitude: Magnitude = NO_CHANGE
     weights: Digest = NO_DIGEST
-    agreement: Agreement = None
+    member_cosine: MemberCosine = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,7 @@ from decentra.config.rules import ExpertRules
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.deltas.outer.aggregator import Aggregator, RoundResult
-from decentra.deltas.outer.guests import expected_agreement
+from decentra.deltas.outer.guests import expected_cosine
 from decentra.deltas.outer.inputs import RoundInfo, SliceRound, Trainers, WeightedDelta
 from decentra.deltas.outer.optimizers import OuterOptimizer
 from decentra.deltas.outer.outliers import is_established
@@ -300,7 +300,7 @@ class SimulatedSwarm:
         self._is_judging = rules.aggregation.judges_guests and len(guests) < len(learners)
         # Whether each judged guest's latest delta counted.
         self._guests = dict.fromkeys(guests if self._is_judging else (), False)
-        self._agreements: dict[FragmentId, float] = {}
+        self._member_cosines: dict[FragmentId, float] = {}
         optimizer = optimizer or load_outer_optimizer(manifest)
         fragments = model.layout.fragments
         self._peers: dict[PeerId, _Peer] = {}
@@ -504,7 +504,7 @@ class SimulatedSwarm:
             active_fraction=pacing.active_fraction(
                 self._plan, deltas, self._get_trainers(fragment), self._guests
             ),
-            agreement=expected_agreement(fragment.id, self._agreements),
+            member_cosine=expected_cosine(fragment.id, self._member_cosines),
         )
         result = history.aggregator.reduce(deltas, info)
         if fragment is self._model.layout.fragments[0]:
@@ -521,8 +521,8 @@ class SimulatedSwarm:
         )
         history.logged = replace(history.logged, limit=limit)
         history.updates.appendleft(result.update.packet)
-        if history.aggregator.agreement is not None:
-            self._agreements[fragment.id] = history.aggregator.agreement
+        if history.aggregator.member_cosine is not None:
+            self._member_cosines[fragment.id] = history.aggregator.member_cosine
         return result
 
     def _describe_slices(self) -> SliceRound:

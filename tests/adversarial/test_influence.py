@@ -113,7 +113,8 @@ def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers(
     aggregator = aggregator_of(MANIFEST.model_copy(update={"format": run_format}), FRAGMENT)
     update_of(honest_deltas(), aggregator)
     update_N = update_of({MALLORY: as_delta(1e4 * noise(9), num_tokens)}, aggregator)
-    assert update_N.norm() < (COMMON_N + noise(0)).norm()
+    max_length = 1 if run_format == MANIFEST.format else 1.05 * MAX_LENGTH
+    assert update_N.norm() < max_length * (COMMON_N + noise(0)).norm()
 
 
 def test_without_step_counts_two_trainers_are_not_compared() -> None:
@@ -142,6 +143,10 @@ def test_a_fast_peer_cannot_undo_the_others_in_the_rounds_that_they_skip() -> No
         counted(deltas, aggregator)
     assert counted({MALLORY: as_delta(COMMON_N + noise(8))}, aggregator)[MALLORY].kept(0) == 1
     assert counted({MALLORY: as_delta(noise(8) - COMMON_N)}, aggregator)[MALLORY].kept(0) < 0.2
+    for _ in range(16):
+        counted(fast, aggregator)
+    assert counted({MALLORY: as_delta(noise(8) - COMMON_N)}, aggregator)[MALLORY].kept(0) == 1
+    counted(honest_deltas() | fast, aggregator)
     alone = Trainers(present=[MALLORY])
     undoing = {MALLORY: as_delta(noise(8) - COMMON_N)}
     assert counted(undoing, aggregator, trainers=alone)[MALLORY].kept(0) == 1

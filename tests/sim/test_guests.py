@@ -9,7 +9,7 @@ from decentra.deltas.verdicts import Verdict
 from decentra.ids import PeerId
 from tests.sim.clock import on_virtual_time
 from tests.sim.invariants import check_all
-from tests.sim.small_run import ANNA, BEN, CLEO, HOST
+from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST
 from tests.sim.world import World
 
 MALLORY = PeerId("mallory")
@@ -19,8 +19,8 @@ SIGNAL = 0.004  # What all honest steps have in common. Their noise is 0.018.
 async def start_public_run(guests: dict[PeerId, float], **options: Any) -> World:
     """Returns a run of two members, and of guests whose deltas have this much of their signal."""
     outer = {"judges_guests": True}
-    shapes = [("embed.weight", (64, 128))]
-    world = World(outer=outer, shapes=shapes, model={"num_experts": 1}, **options)
+    options.setdefault("shapes", [("embed.weight", (64, 128))])
+    world = World(outer=outer, model={"num_experts": 1}, **options)
     world.start_host()
     for member in (ANNA, BEN):
         world.start(member).trainer.drift = SIGNAL
@@ -52,6 +52,20 @@ async def test_only_a_guest_that_agrees_earns_tokens() -> None:
     check_all(world)
 
 
+@on_virtual_time
+async def test_a_guest_earns_tokens_only_if_most_of_the_model_counts() -> None:
+    shapes = [("embed.weight", (32, 64)), ("layers.0.mlp.experts.0.w", (128, 128))]
+    world = await start_public_run({CLEO: 1.0, MALLORY: 1.0}, shapes=shapes)
+    forger = world.machines[MALLORY].trainer
+    forger.drift_by_fragment = {
+        each.id: -SIGNAL for each in world.layout.fragments if each.id != DENSE
+    }
+    await world.until_rounds(3)
+    honest = await earned_tokens(world, CLEO, 8)
+    assert honest > 0.7 * await earned_tokens(world, ANNA, 8)
+    assert await earned_tokens(world, MALLORY, 8) < 0.3 * honest
+
+
 @pytest.mark.parametrize("run_format", [15, 16])
 @on_virtual_time
 async def test_a_crashed_host_goes_on_judging_with_one_member(run_format: int) -> None:
@@ -61,7 +75,7 @@ async def test_a_crashed_host_goes_on_judging_with_one_member(run_format: int) -
     world.start_host()
     assert await earned_tokens(world, CLEO, 3)
     assert world.state.members[MALLORY].num_tokens == 0
-    assert any(update.agreement for update in world.updates()) == (run_format == 16)
+    assert any(update.member_cosine for update in world.updates()) == (run_format == 16)
     assert not world.failures
 
 

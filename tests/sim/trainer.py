@@ -51,6 +51,7 @@ class SimTrainer:
         keeps_ledgers: Otherwise they stay empty, which saves time and memory with large models.
         step_s: The duration of its further steps.
         drift: Each step also adds this to every weight.
+        drift_by_fragment: Replaces `drift` in some fragments.
         num_overflow_reports: See `TrainerTotals`.
         expert_tokens_per_step: Less than `TOKENS_PER_STEP` if a router splits the tokens.
     """
@@ -68,6 +69,7 @@ class SimTrainer:
         self.ledgers = {f: Ledger(values_N.double()) for f, values_N in self.values.items()}
         self.keeps_ledgers = True
         self.drift = 0.0
+        self.drift_by_fragment: dict[FragmentId, float] = {}
         self.num_overflow_reports = 0
         self.expert_tokens_per_step = TOKENS_PER_STEP
         self.num_steps = 0
@@ -107,7 +109,8 @@ class SimTrainer:
     def _step(self) -> None:
         for fragment in sorted(self.trained - self._awaiting_load):
             noise = bytearray(self._rng.randbytes(self.values[fragment].numel()))
-            step_N = torch.frombuffer(noise, dtype=torch.int8) / NOISE_DIVISOR + self.drift
+            drift = self.drift_by_fragment.get(fragment, self.drift)
+            step_N = torch.frombuffer(noise, dtype=torch.int8) / NOISE_DIVISOR + drift
             self.values[fragment] = self.values[fragment] + step_N
             if self.keeps_ledgers:
                 self.ledgers[fragment].total_N += step_N

@@ -39,6 +39,6 @@ A real run keeps an aggregator's state in three places:
 - What the defences remember (`history`) is in memory, and in a run with guests also on the host's
   disk (`peer/reducing/aggregators.py`).
 
-Only the host reduces in a run that judges its guests. The log records the members' agreement, which
+Only the host reduces in a run that judges its guests. The log records the members' cosine, which
 is all that a host needs to go on judging after a take-over.
 """

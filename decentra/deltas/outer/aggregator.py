@@ -8,9 +8,8 @@ module is deterministic and performs no I/O.
 Shapes: N elements per fragment, n elements per part, S state vectors of the outer optimizer.
 """
 
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from statistics import mode
 from typing import TypedDict
 
@@ -21,11 +20,12 @@ from torch import Tensor
 from decentra.config.rules import AggregationRules, CodecRules
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.attendance import Attendance
 from decentra.deltas.outer.bounds import MemberBounds, is_clipped
 from decentra.deltas.outer.carry import pack_carry, unpack_carry
 from decentra.deltas.outer.encoding import EncodedUpdate, encode_update
 from decentra.deltas.outer.guests import Judgement, PartJudge
-from decentra.deltas.outer.history import History, by_peer, under_prefix, with_prefix
+from decentra.deltas.outer.history import History, under_prefix, with_prefix
 from decentra.deltas.outer.inputs import PartDelta, RoundInfo, WeightedDelta, split_into_parts
 from decentra.deltas.outer.optimizers import (
     BUILT_IN,
@@ -39,7 +39,7 @@ from decentra.deltas.outer.reference import measure_members
 from decentra.deltas.verdicts import Verdict
 from decentra.ids import BUFFER_MODULES, DENSE, PeerId
 
-# Without guests, the members' agreement is measured only this often, for guests who come later.
+# Without guests, the members' cosine is measured only this often, for guests who come later.
 ROUNDS_PER_IDLE_MEASUREMENT = 8
 
 
@@ -76,6 +76,19 @@ class RoundResult:
         return tuple(map(sum, zip(*(delta.tokens for delta in self.deltas.values()), strict=True)))
 
 
+@dataclass(frozen=True)
+class _Past:
+    """What a round must forget if it is repeated.
+
+    Attributes:
+        attendance: Who took part in the rounds so far.
+        last_update: With guests, the packet of the latest update, which they could copy.
+    """
+
+    attendance: Attendance = field(default_factory=Attendance)
+    last_update: bytes = b""
+
+
 class Aggregator:
     """Computes the updates of one fragment, and owns all state between its rounds.
 
@@ -87,9 +100,6 @@ class Aggregator:
         rules: The rules for bounding and weighting the deltas.
         codecs: The codecs of the deltas and the update.
         optimizer: The outer optimizer.
-
-    Attributes:
-        num_rounds: The number of rounds in the history.
     """
 
     def __init__(
@@ -100,7 +110,6 @@ class Aggregator:
         optimizer: OuterOptimizer,
     ) -> None:
         self.fragment = fragment
-        self.num_rounds = 0
         self.rules = rules
         self.codecs = codecs
         # `nn.Module` buffers use a plain mean: a larger step could make a variance negative.
@@ -112,14 +121,14 @@ class Aggregator:
         self._state_SN: Tensor | None = None
         self._bounds = [MemberBounds(part, rules) for part in fragment.parts]
         self._judges = [PartJudge(part, rules.max_weight) for part in fragment.parts]
-        self._last_update = b""  # what the guests could copy
-        self._last_rounds: dict[PeerId, int] = {}  # the round of each peer's latest delta
-        self._num_waits = Counter[PeerId]()  # the rounds that a guest has been left out since then
+        self._past = _Past()
+        self._before_last_round: tuple[int | None, _Past] = (None, self._past)
 
     def reduce(self, deltas: Mapping[PeerId, WeightedDelta], info: RoundInfo) -> RoundResult:
         """Computes a round's update.
 
-        To repeat a round that was not committed, first load the earlier `carry` and `optimizer`.
+        To repeat a round that was not committed, load the earlier `carry` and `optimizer`, and pass
+        the same `RoundInfo.version`.
 
         Args:
             deltas: The deltas by sender, of which one is a member's. They are summed in this order.
@@ -128,13 +137,14 @@ class Aggregator:
         Raises:
             TrainingError: If the outer step contains infinite or NaN values.
         """
-        ages = self._begin_round(deltas, info)
+        past = self._begin_round(deltas, info)
+        ages = {peer: past.attendance.age(peer) for peer in deltas}
         if info.slices is None and self.rules.discounts_stale_deltas:
             deltas = _discounted(deltas, ages, info.active_fraction)
         parts = {peer: split_into_parts(delta, self.fragment) for peer, delta in deltas.items()}
         guests = [peer for peer in deltas if peer in (info.trainers.guests or ())]
         members = [peer for peer in deltas if peer not in guests]
-        last_update_N = self._last_update_for_judges(info, has_guests=bool(guests))
+        last_update_N = self._last_update_for_judges(past, info, has_guests=bool(guests))
         state_SN, residual = self._read_state()
 
         step_N = torch.empty(self.fragment.num_elements)
@@ -147,7 +157,9 @@ class Aggregator:
             judgement = None
             if last_update_N is not None:
                 sent = {peer: parts[peer][index] for peer in guests}
-                judgement = self._judge(index, bounded.values(), sent, last_update_N[span], info)
+                judgement = self._judge(
+                    index, bounded.values(), sent, last_update_N[span], past, info
+                )
             step_N[span] = self._step(index, bounded.values(), judgement, state_SN[:, span], info)
             bounded_parts.append(bounded)
             judgements.append(judgement)
@@ -157,16 +169,25 @@ class Aggregator:
             own = [bounded[peer] for bounded in bounded_parts]
             counted[peer] = _as_counted(deltas[peer], own, is_clipped(parts[peer], own, info))
         update = self._encode(step_N, counted, state_SN, residual, info)
+        attendance = past.attendance.after(deltas, info.trainers)
+        self._past = _Past(attendance, b"" if info.trainers.guests is None else update.packet)
+
         # The limit on the update blames a trainer only if there is no other to compare it with. It
         # also binds when all deltas are long, as after an outage of the host, and then delays them.
-        if len(self._last_rounds) == 1 and update.step_fraction < NOTABLE_FRACTION:
+        if len(attendance.last_rounds) == 1 and update.step_fraction < NOTABLE_FRACTION:
             counted = {peer: replace(delta, is_clipped=True) for peer, delta in counted.items()}
-        counted |= {peer: _as_judged(peer, deltas[peer], judgements) for peer in guests}
-        self._last_update = b"" if info.trainers.guests is None else update.packet
+        for peer in guests:
+            credit = info.trainers.credit.get(peer, 1.0)
+            counted[peer] = _as_judged(peer, deltas[peer], judgements, credit)
         return RoundResult(update, counted)
 
     @property
-    def agreement(self) -> float | None:
+    def num_rounds(self) -> int:
+        """The number of rounds in the history."""
+        return self._past.attendance.num_rounds
+
+    @property
+    def member_cosine(self) -> float | None:
         """For a dense fragment, the usual cosine between two members' deltas, once it is known."""
         usual_T = self._judges[0].usual_T
         return None if usual_T is None or self.fragment.module != DENSE else float(usual_T.sum())
@@ -180,12 +201,8 @@ class Aggregator:
         state = AggregatorState(carry=self._carry, optimizer=self._state_SN)
         if not with_history:
             return state
-        history = {
-            "num_rounds": torch.tensor(self.num_rounds),
-            "last_update": torch.from_numpy(np.frombuffer(self._last_update, np.uint8).copy()),
-        }
-        for name, counts in (("last_rounds", self._last_rounds), ("num_waits", self._num_waits)):
-            history |= with_prefix(name, {peer: torch.tensor(counts[peer]) for peer in counts})
+        history = self._past.attendance.state_dict()
+        history["last_update"] = torch.tensor(np.frombuffer(self._past.last_update, np.uint8))
         for index, (bounds, judge) in enumerate(zip(self._bounds, self._judges, strict=True)):
             history |= with_prefix(f"bounds/{index}", bounds.state_dict())
             history |= with_prefix(f"judge/{index}", judge.state_dict())
@@ -197,45 +214,38 @@ class Aggregator:
         self._state_SN = state.get("optimizer", self._state_SN)
         if (history := state.get("history")) is None:
             return
-        self.num_rounds = int(history["num_rounds"])
-        self._last_update = history["last_update"].numpy().tobytes()
-        self._last_rounds = _counts(by_peer("last_rounds", history))
-        self._num_waits = Counter(_counts(by_peer("num_waits", history)))
+        last_update = history["last_update"].numpy().tobytes()
+        self._past = _Past(Attendance.from_state_dict(history), last_update)
+        self._before_last_round = (None, self._past)
         for index, (bounds, judge) in enumerate(zip(self._bounds, self._judges, strict=True)):
             bounds.load_state_dict(under_prefix(f"bounds/{index}", history))
             judge.load_state_dict(under_prefix(f"judge/{index}", history))
 
-    def _begin_round(self, deltas: Collection[PeerId], info: RoundInfo) -> dict[PeerId, int]:
-        """Records who sends and who waits, and returns the age of each delta in rounds."""
+    def _begin_round(self, senders: Collection[PeerId], info: RoundInfo) -> _Past:
+        """Forgets the peers that have left, and returns what precedes this round."""
+        version, past = self._before_last_round
+        if version is None or version != info.version:
+            past = self._past
+        self._before_last_round = (info.version, past)
         if info.trainers.present is not None:
-            self._retain_only({*info.trainers.present, *deltas}, info.trainers.guests or ())
-        previous = self.num_rounds
-        self.num_rounds += 1
-        ages = {peer: self.num_rounds - self._last_rounds.get(peer, previous) for peer in deltas}
-        for peer in [peer for peer in self._num_waits if self._last_rounds.get(peer) == previous]:
-            del self._num_waits[peer]
-        self._num_waits.update(peer for peer in info.trainers.waiting if peer not in deltas)
-        self._last_rounds |= dict.fromkeys(deltas, self.num_rounds)
-        return ages
+            present, guests = {*info.trainers.present, *senders}, info.trainers.guests or ()
+            for bounds, judge in zip(self._bounds, self._judges, strict=True):
+                bounds.retain_only(present.difference(guests))
+                judge.retain_only(present.intersection(guests))
+        return past
 
-    def _retain_only(self, trainers: set[PeerId], guests: Collection[PeerId]) -> None:
-        for counts in (self._last_rounds, self._num_waits):
-            for peer in counts.keys() - trainers:
-                del counts[peer]
-        for bounds, judge in zip(self._bounds, self._judges, strict=True):
-            bounds.retain_only(trainers.difference(guests))
-            judge.retain_only(trainers.intersection(guests))
-
-    def _last_update_for_judges(self, info: RoundInfo, *, has_guests: bool) -> Tensor | None:
+    def _last_update_for_judges(
+        self, past: _Past, info: RoundInfo, *, has_guests: bool
+    ) -> Tensor | None:
         """Returns the previous update, fp32 [N], or None if the judges can skip this round."""
-        is_young = self.num_rounds <= ROUNDS_PER_IDLE_MEASUREMENT
-        is_unknown = self.fragment.module == DENSE and self.agreement is None
-        is_due = is_young or is_unknown or not self.num_rounds % ROUNDS_PER_IDLE_MEASUREMENT
+        num_periods, remainder = divmod(past.attendance.num_rounds, ROUNDS_PER_IDLE_MEASUREMENT)
+        is_unknown = self.fragment.module == DENSE and self.member_cosine is None
+        is_due = is_unknown or not num_periods or not remainder
         if info.trainers.guests is None or not (has_guests or is_due):
             return None
-        if not self._last_update:
+        if not past.last_update:
             return torch.zeros(self.fragment.num_elements)
-        return decode_packet(self._last_update, self.fragment).dense()
+        return decode_packet(past.last_update, self.fragment).dense()
 
     def _judge(
         self,
@@ -243,6 +253,7 @@ class Aggregator:
         members: Collection[PartDelta],
         guests: Mapping[PeerId, PartDelta],
         last_update_n: Tensor,
+        past: _Past,
         info: RoundInfo,
     ) -> Judgement | None:
         reference = measure_members(self.fragment.parts[index], members, last_update_n)
@@ -251,7 +262,9 @@ class Aggregator:
         judge = self._judges[index]
         judge.observe(reference)
         trained = {peer: delta for peer, delta in guests.items() if delta.num_tokens}
-        return judge.judge(trained, reference, self._num_waits, info.agreement) if trained else None
+        if not trained:
+            return None
+        return judge.judge(trained, reference, past.attendance.num_waits, info.member_cosine)
 
     def _step(
         self,
@@ -340,13 +353,9 @@ def _as_counted(
 
 
 def _as_judged(
-    peer: PeerId, delta: WeightedDelta, judgements: Sequence[Judgement | None]
+    peer: PeerId, delta: WeightedDelta, judgements: Sequence[Judgement | None], credit: float
 ) -> WeightedDelta:
     """Returns a guest's delta with the tokens that it has earned, and its most common verdict."""
-    tokens = tuple(each.tokens.get(peer, 0) if each else 0 for each in judgements)
+    tokens = tuple(round(credit * each.tokens.get(peer, 0)) if each else 0 for each in judgements)
     verdicts = [each.verdicts[peer] for each in judgements if each and peer in each.verdicts]
     return replace(delta, tokens=tokens, verdict=mode(verdicts or [Verdict.NO_REFERENCE]))
-
-
-def _counts(tensors: Mapping[PeerId, Tensor]) -> dict[PeerId, int]:
-    return {peer: int(count) for peer, count in tensors.items()}

@@ -81,16 +81,21 @@ class MemberBounds:
 
         bounded = dict(deltas)
         for peer, scale in self._outlier_scales(deltas, norms, info.trainers).items():
-            if scale < 1 and peer not in info.trainers.allowed:
-                kept = min(deltas[peer].kept, scale**2)
-                bounded[peer] = replace(deltas[peer], weight=scale * deltas[peer].weight, kept=kept)
+            if scale == 1 or peer in info.trainers.allowed:
+                continue
+            delta = deltas[peer]
+            if self._rules.knows_steps:
+                kept = min(delta.kept, scale**2)
+                bounded[peer] = replace(delta, weight=scale * delta.weight, kept=kept)
+            else:  # The limit is too uncertain to cut a delta to less than it.
+                bounded[peer] = replace(delta, kept=scale)
 
         rates = {}
         for peer, delta in bounded.items():
             norm = delta.kept * float(norms[peer].norm())
             if work[peer] and norm > TINY:
                 age = 1 if info.slices else ages[peer]
-                rates[peer] = Rates(work[peer] / age, norm / age)
+                rates[peer] = Rates(work[peer] / age, norm / age, age)
         for peer, scale in self._dominance.scales(bounded, rates).items():
             if peer not in info.trainers.allowed:
                 bounded[peer] = replace(bounded[peer], kept=scale * bounded[peer].kept)

@@ -11,7 +11,7 @@ Shapes: n elements per part.
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from statistics import fmean, median_high
 
 import torch
@@ -31,17 +31,19 @@ OPPOSING_COSINE = -0.02  # A cosine closer to zero is treated as noise.
 
 @dataclass(frozen=True)
 class Rates:
-    """A member's work (steps or tokens) and the norm of its delta, both per round."""
+    """A member's work (steps or tokens) and norm per round, over the rounds of its delta."""
 
     work: float
     norm: float
+    num_rounds: float
 
 
 class DominanceBound:
     """Finds the dominant member of one part, if there is one, and scales its delta.
 
     In an asynchronous run, a much faster member has most rounds to itself. The bound therefore
-    remembers each member's latest rates, and the sum of the other members' latest deltas.
+    remembers each member's latest rates, and the sum of the other members' latest deltas, until
+    their next ones are overdue.
 
     Args:
         part: A fragment, or one expert in a fragment.
@@ -53,6 +55,7 @@ class DominanceBound:
         self._max_weight = max_weight
         self._rates: dict[PeerId, Rates] = {}
         self._others_n: Tensor | None = None  # only while a member is dominant
+        self._num_rounds_left = 0.0  # until that sum expires
 
     def scales(
         self, deltas: Mapping[PeerId, PartDelta], rates: Mapping[PeerId, Rates]
@@ -64,6 +67,9 @@ class DominanceBound:
             rates: The rates of those that contain training.
         """
         self._rates |= rates
+        self._num_rounds_left -= 1
+        if self._num_rounds_left <= 0:
+            self._others_n = None
         work = {peer: each.work for peer, each in self._rates.items()}
         if len(work) <= MIN_OTHERS:
             self._others_n = None
@@ -79,6 +85,7 @@ class DominanceBound:
         if sent := [deltas[peer] for peer in rates if peer != largest]:
             summands = [PeerDelta(delta.values, 1.0, delta.kept) for delta in sent]
             self._others_n = weighted_mean(self._part, summands)
+            self._num_rounds_left = 2 * max(each.num_rounds for each in others) - 1
         if largest not in rates or not self._opposes_others(deltas[largest]):
             return {}
         to_usual_norm = fmean(each.norm for each in others) / rates[largest].norm
@@ -93,11 +100,12 @@ class DominanceBound:
     def state_dict(self) -> History:
         """Returns what the bound remembers."""
         rates = {
-            peer: torch.tensor([each.work, each.norm], dtype=torch.float64)
+            peer: torch.tensor(astuple(each), dtype=torch.float64)
             for peer, each in self._rates.items()
         }
         others = {} if self._others_n is None else {"others": self._others_n}
-        return with_prefix("rates", rates) | others
+        expiry = {"rounds_left": torch.tensor(self._num_rounds_left)}
+        return with_prefix("rates", rates) | others | expiry
 
     def load_state_dict(self, history: History) -> None:
         """Restores the result of `state_dict`."""
@@ -105,6 +113,7 @@ class DominanceBound:
             peer: Rates(*row.tolist()) for peer, row in by_peer("rates", history).items()
         }
         self._others_n = history.get("others")
+        self._num_rounds_left = float(history["rounds_left"])
 
     def _opposes_others(self, delta: PartDelta) -> bool:
         if self._others_n is None:

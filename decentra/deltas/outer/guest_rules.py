@@ -32,12 +32,15 @@ from decentra.deltas.outer.norms import TINY
 # ---------------------------------------------------------------- Length
 
 MAX_LENGTH = 2.0
+MIN_LENGTH = 1e-6  # A shorter delta counts as zero, because its norm may have underflowed.
 LENGTH_SLACK = 1.25  # A delta may claim a member's tokens if it is shorter by at most this factor.
 
 
 def length_scales(norms_GT: Tensor, member_norms_T: Tensor) -> Tensor:
     """Returns the factors that bound each tensor to `MAX_LENGTH` times the members', [G, T]."""
-    return (MAX_LENGTH * member_norms_T / norms_GT.clamp_min(TINY)).clamp_max(1)
+    scales_GT = (MAX_LENGTH * member_norms_T / norms_GT.clamp_min(TINY)).clamp_max(1)
+    is_measurable_G1 = norms_GT.norm(dim=1, keepdim=True) >= MIN_LENGTH * member_norms_T.norm()
+    return scales_GT.where(is_measurable_G1, 0)
 
 
 def plausible_tokens(lengths_G: Tensor, max_weight: float) -> Tensor:

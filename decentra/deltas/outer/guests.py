@@ -10,7 +10,6 @@ Shapes: G guests, T tensors per part, n elements per part.
 """
 
 import math
-from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import compress
@@ -27,13 +26,13 @@ from decentra.deltas.outer import guest_rules as rules
 from decentra.deltas.outer.history import History, by_peer, with_prefix
 from decentra.deltas.outer.inputs import PartDelta
 from decentra.deltas.outer.norms import TINY, tensor_norms, tensor_sizes
-from decentra.deltas.outer.optimizers import PeerDelta, weighted_mean
+from decentra.deltas.outer.optimizers import PeerDelta
 from decentra.deltas.outer.reference import Reference
 from decentra.deltas.verdicts import Verdict
 from decentra.ids import FragmentId, PeerId
 
 # With one member, an expert is assumed to have this fraction of the dense weights' cosine.
-EXPERT_AGREEMENT = 0.5
+EXPERT_COSINE_FRACTION = 0.5
 USUAL_SMOOTHING = 0.5  # The weight of a round in the moving average of the members' cosine.
 NOISE_SIGMAS = 2.0  # A round's cosine may fall short by so many standard deviations.
 MIN_COUNTED = 0.25  # A delta of which a rule leaves less than this fraction earns no tokens.
@@ -41,16 +40,16 @@ FULL_CREDIT = 0.5  # Honest deltas lose some weight by chance, so this fraction 
 MIN_TOKENS = 0.025  # A delta that may claim less than this fraction of a member's is too short.
 
 
-def expected_agreement(fragment: FragmentId, known: Mapping[FragmentId, float]) -> float | None:
+def expected_cosine(fragment: FragmentId, known: Mapping[FragmentId, float]) -> float | None:
     """Returns the cosine that two members' deltas of a fragment should have, if that is known.
 
     Args:
         fragment: The fragment.
-        known: The latest `Aggregator.agreement` of each dense fragment that has had one.
+        known: The latest `Aggregator.member_cosine` of each dense fragment that has had one.
     """
     if fragment in known:
         return known[fragment]
-    return EXPERT_AGREEMENT * median(known.values()) if known else None
+    return EXPERT_COSINE_FRACTION * median(known.values()) if known else None
 
 
 @dataclass(frozen=True)
@@ -122,8 +121,8 @@ class PartJudge:
         self,
         deltas: Mapping[PeerId, PartDelta],
         members: Reference,
-        num_waits: Counter[PeerId],
-        agreement: float | None,
+        num_waits: Mapping[PeerId, int],
+        member_cosine: float | None,
     ) -> Judgement | None:
         """Judges a round's guests. Returns None if the members' usual cosine is unknown.
 
@@ -131,12 +130,12 @@ class PartJudge:
             deltas: The guests' deltas. There is at least one.
             members: The members of the same round.
             num_waits: The rounds for which the host has kept each guest waiting.
-            agreement: The cosine to assume if two members have never sent this part together.
+            member_cosine: The cosine to assume if two members have never sent this part together.
         """
         if self.usual_T is not None:
             usual_T = self.usual_T
-        elif agreement is not None:
-            usual_T = agreement * members.shares_T
+        elif member_cosine is not None:
+            usual_T = member_cosine * members.shares_T
         else:
             return None
 
@@ -157,15 +156,18 @@ class PartJudge:
         passed_G = scores.tensor_trust_GT @ (passed_T * members.shares_T)
         reached_G = passed_G * weights_G / full_weights_G.clamp_min(TINY)
         # A delta that had to wait for its turn contains the work of all rounds since the last one.
-        tokens_G = claimed_G.minimum(plausible_G * _column(1 + num_waits[peer] for peer in deltas))
-        earned_G = tokens_G * (reached_G / FULL_CREDIT).clamp_max(1)
+        tokens_G = claimed_G.minimum(
+            plausible_G * _column(1 + num_waits.get(peer, 0) for peer in deltas)
+        )
+        earned_G = tokens_G * (reached_G / FULL_CREDIT).clamp_max(1) * (passed_G >= MIN_COUNTED)
 
         is_trusted_G = rules.trust(scores.proven_G) >= MIN_COUNTED
         failures = {
             Verdict.COPIES: shares_G < MIN_COUNTED,
             Verdict.TOO_SHORT: claimed_G.minimum(plausible_G) < MIN_TOKENS * members.num_tokens,
             Verdict.ON_PROBATION: ~is_trusted_G & scores.is_promising_G,
-            Verdict.DISAGREES: ~is_trusted_G | (passed_G < MIN_COUNTED),
+            Verdict.DISAGREES: ~is_trusted_G
+            | (scores.tensor_trust_GT @ members.shares_T < MIN_COUNTED),
         }
         verdicts = dict(zip(deltas, _first_failures(failures), strict=True))
         tokens = {
@@ -247,36 +249,27 @@ class PartJudge:
             return None, torch.ones_like(members.norms_T)
         num_members = len(members.deltas)
         scale = rules.mean_length_scale(weights_G, guests.norms_G / members.norm, num_members)
-        factors_GT = scale * guests.scales_GT * weights_GT / weights_GT.sum(dim=0).clamp_min(TINY)
-        guests_n = weighted_sum(guests.packets, factors_GT, self._sizes)
-        total = num_members * members.weight
-        members_n = weighted_mean(
-            self._part,
-            [PeerDelta(each.values, each.weight / total, each.kept) for each in members.deltas],
+        normalised_GT = weights_GT / weights_GT.sum(dim=0).clamp_min(TINY)
+        guests_n = weighted_sum(
+            guests.packets, scale * guests.scales_GT * normalised_GT, self._sizes
         )
+        members_n = members.mean(self._part)
 
-        pairs = zip(*(slot_views(each, self._part) for each in (guests_n, members_n)), strict=True)
-        passed_T = _column(
-            rules.concentration_factor(ours, theirs) for (_, ours), (_, theirs) in pairs
-        )
-        weights_GT *= passed_T
+        unconcentrated_T = self._limit_concentration(guests_n, members_n)
+        weights_GT *= unconcentrated_T
         weights_T = weights_GT.sum(dim=0)
         pushes_n = guests_n.sub_(members_n)
-        passed_T *= self._limit_drift(
-            pushes_n, weights_T / (weights_T + num_members), members_n, members
-        )
+        fractions_T = weights_T / (weights_T + num_members)
+        undrifted_T = self._limit_drift(pushes_n, fractions_T, members_n, members)
+        delta = _joint_delta(pushes_n, weights_GT, members_n, members)
+        return delta, scale * unconcentrated_T * undrifted_T
 
-        # The guests' weight differs between tensors, but an outer optimizer gets one weight per
-        # delta. These values give the same mean with the largest of the weights.
-        weight = float(weights_T.max())
-        if weight <= TINY:
-            return None, passed_T
-        values_n = members_n.add_(pushes_n, alpha=(weight + num_members) / weight)
-        heaviest_member = max(each.weight for each in members.deltas) / members.weight
-        largest_T = weights_GT.amax(dim=0).clamp_min(heaviest_member) / (weights_T + num_members)
-        values = DecodedPacket(len(values_n), segments=((0, values_n),))
-        delta = PeerDelta(values, weight * members.weight, largest_weights=largest_T.tolist())
-        return delta, scale * passed_T
+    def _limit_concentration(self, guests_n: Tensor, members_n: Tensor) -> Tensor:
+        """Returns the factor for the guests' weight in each tensor, given both means, [T]."""
+        pairs = zip(
+            slot_views(guests_n, self._part), slot_views(members_n, self._part), strict=True
+        )
+        return _column(rules.concentration_factor(ours, theirs) for (_, ours), (_, theirs) in pairs)
 
     def _limit_drift(
         self, differences_n: Tensor, fractions_T: Tensor, members_n: Tensor, members: Reference
@@ -325,6 +318,26 @@ class _Scores:
     proven_G: Tensor
     tensor_trust_GT: Tensor
     is_promising_G: Tensor
+
+
+def _joint_delta(
+    pushes_n: Tensor, weights_GT: Tensor, members_n: Tensor, members: Reference
+) -> PeerDelta | None:
+    """Returns one delta that adds the guests' pushes to the members' mean, which it overwrites.
+
+    The guests' weight differs between tensors, but an outer optimizer gets one weight per delta.
+    This delta has the largest of these weights, and values that make up for it in other tensors.
+    """
+    weights_T = weights_GT.sum(dim=0)
+    weight = float(weights_T.max())
+    if weight <= TINY:
+        return None
+    num_members = len(members.deltas)
+    values_n = members_n.add_(pushes_n, alpha=(weight + num_members) / weight)
+    heaviest_member = max(each.weight for each in members.deltas) / members.weight
+    largest_T = weights_GT.amax(dim=0).clamp_min(heaviest_member) / (weights_T + num_members)
+    values = DecodedPacket(len(values_n), segments=((0, values_n),))
+    return PeerDelta(values, weight * members.weight, largest_weights=largest_T.tolist())
 
 
 def _column(values: Iterable[float]) -> Tensor:

@@ -112,6 +112,7 @@ class Trainers:
         slow: Those that the host has classified as slow.
         guests: Those that are judged. None while the run has no members to judge them against.
         waiting: The guests that the host has left out of this round's sample.
+        credit: A factor for a guest's tokens, if too little of its other fragments counts.
     """
 
     num_joined: int = 1
@@ -120,6 +121,7 @@ class Trainers:
     slow: Collection[PeerId] = ()
     guests: Collection[PeerId] | None = None
     waiting: Collection[PeerId] = ()
+    credit: Mapping[PeerId, float] = frozendict()
 
 
 @dataclass(frozen=True)
@@ -131,15 +133,17 @@ class RoundInfo:
         slices: The step counts, or None in an asynchronous run.
         limit: The maximum norm of the update. The host rejects a larger update.
         active_fraction: The fraction of trainers scheduled for this round (partial participation).
-        agreement: The result of `guests.expected_agreement`, by which guests are judged until two
+        member_cosine: The result of `guests.expected_cosine`, by which guests are judged until two
             members have sent this fragment in the same round.
+        version: Identifies the weights that the round starts from, if rounds may be repeated.
     """
 
     trainers: Trainers = Trainers()
     slices: SliceRound | None = None
     limit: Magnitude | None = None
     active_fraction: float = 1.0
-    agreement: float | None = None
+    member_cosine: float | None = None
+    version: int | None = None
 
     @property
     def is_last(self) -> bool:

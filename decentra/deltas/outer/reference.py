@@ -16,6 +16,7 @@ from decentra.deltas.compression.batch import inner_products, weighted_sum
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.outer.inputs import PartDelta
 from decentra.deltas.outer.norms import TINY, tensor_norms, tensor_sizes
+from decentra.deltas.outer.optimizers import PeerDelta, weighted_mean
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,12 @@ class Reference:
     def num_tokens(self) -> float:
         """The tokens in an average member's delta."""
         return fmean(delta.num_tokens for delta in self.deltas)
+
+    def mean(self, part: Fragment) -> Tensor:
+        """Returns the weighted mean of the bounded deltas, fp32 [n]."""
+        total = len(self.deltas) * self.weight
+        shares = [PeerDelta(each.values, each.weight / total, each.kept) for each in self.deltas]
+        return weighted_mean(part, shares)
 
 
 def measure_members(

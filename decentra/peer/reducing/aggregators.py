@@ -5,7 +5,7 @@ from functools import cached_property
 
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.outer.aggregator import Aggregator
-from decentra.deltas.outer.guests import expected_agreement
+from decentra.deltas.outer.guests import expected_cosine
 from decentra.deltas.outer.optimizers import OuterOptimizer, make_outer_optimizer
 from decentra.ids import FragmentId
 from decentra.peer.dependencies import Dependencies
@@ -26,7 +26,7 @@ class Aggregators:
         self._deps = deps
         self._rules = view.state.rules
         self._idle: dict[FragmentId, Aggregator] = {}
-        self._agreements: dict[FragmentId, float] = {}
+        self._member_cosines: dict[FragmentId, float] = {}
 
     @cached_property
     def optimizer(self) -> OuterOptimizer:
@@ -56,14 +56,16 @@ class Aggregators:
     def give_back(self, aggregator: Aggregator) -> None:
         """Takes an aggregator back after a merge."""
         self._idle[aggregator.fragment.id] = aggregator
-        if aggregator.agreement is not None:
-            self._agreements[aggregator.fragment.id] = aggregator.agreement
+        if aggregator.member_cosine is not None:
+            self._member_cosines[aggregator.fragment.id] = aggregator.member_cosine
 
-    def expected_agreement(self, fragment: FragmentId) -> float | None:
-        """Returns `RoundInfo.agreement`. After a take-over, only the log knows it."""
+    def expected_cosine(self, fragment: FragmentId) -> float | None:
+        """Returns `RoundInfo.member_cosine`. After a take-over, only the log knows it."""
         states = self._view.state.fragment_states.values()
-        logged = {each.fragment: each.agreement for each in states if each.agreement is not None}
-        return expected_agreement(fragment, logged | self._agreements)
+        logged = {
+            each.fragment: each.member_cosine for each in states if each.member_cosine is not None
+        }
+        return expected_cosine(fragment, logged | self._member_cosines)
 
     async def save_if_due(self, fragments: Sequence[FragmentId]) -> None:
         """Saves these fragments' histories in rounds 1, 2, 4 and so on, and then regularly."""

@@ -155,7 +155,7 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
         tokens=result.tokens,
         residual=compute_digest(unstored) if unstored else _store(blobs, carry),
         step_fraction=update.step_fraction,
-        agreement=_logged_agreement(aggregator),
+        member_cosine=_logged_cosine(aggregator),
     )
     state_SN = new_state["optimizer"]
     state = NO_DIGEST if state_SN is None else _store(blobs, state_SN.numpy().tobytes())
@@ -165,11 +165,11 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
     return MergeResult(damaged, report, update.packet, state, duplicates, unstored)
 
 
-def _logged_agreement(aggregator: Aggregator) -> float | None:
-    """Returns the members' agreement in three significant digits, which keeps the log small."""
-    if aggregator.agreement is None:
+def _logged_cosine(aggregator: Aggregator) -> float | None:
+    """Returns the members' cosine in three significant digits, which keeps the log small."""
+    if aggregator.member_cosine is None:
         return None
-    return float(f"{min(max(aggregator.agreement, 0.0), 1.0):.3g}")
+    return float(f"{min(max(aggregator.member_cosine, 0.0), 1.0):.3g}")
 
 
 def _find_duplicates(deltas: Mapping[PeerId, WeightedDelta]) -> Sequence[PeerId]:

@@ -14,12 +14,14 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.outer.aggregator import AggregatorState
 from decentra.deltas.outer.inputs import RoundInfo, Trainers
-from decentra.ids import FragmentId, short
+from decentra.ids import DENSE, FragmentId, short
 from decentra.peer.dependencies import Dependencies
 from decentra.peer.network.links import Links
 from decentra.peer.reducing.aggregators import Aggregators
+from decentra.peer.reducing.credit import GuestCredit
 from decentra.peer.reducing.delta_queues import DeltaQueues, RoundDeltas
 from decentra.peer.reducing.handover import Handover
 from decentra.peer.reducing.merge import MergeJob, MergeResult, merge_all
@@ -70,6 +72,7 @@ class Reducer:
         self._deps = deps
         self._proposals: dict[FragmentId, _Proposal] = {}
         self._aggregators = Aggregators(view, deps)
+        self._credit = GuestCredit()
         self._handover = Handover(view, links, deps)
         self._has_pinned_states = False
         self._has_warned_duplicates = False
@@ -131,6 +134,8 @@ class Reducer:
                 self._aggregators.give_back(job.aggregator)
         for job, result in zip(jobs, results, strict=True):
             self._delta_queues.end_merge(job, result.damaged)
+            if result.report is not None:
+                self._credit.record(result.report)
         self._warn_duplicates(results)
         await self._propose(results)
         await self._aggregators.save_if_due(batch)
@@ -226,20 +231,28 @@ class Reducer:
         fragment = self._replica.weights.layout[start.fragment]
         selected = await self._delta_queues.select(fragment, loop_time())
         info = RoundInfo(
-            self._describe_trainers(fragment.id, selected),
+            self._describe_trainers(fragment, selected),
             selected.slices,
             limits.get_limit(view.state.rules.limit, view.state.stage.spec, start),
             selected.active_fraction,
-            self._aggregators.expected_agreement(fragment.id),
+            self._aggregators.expected_cosine(fragment.id),
+            version=start.entry,
         )
         aggregator = self._aggregators.borrow(fragment.id)
         return MergeJob(aggregator, state, info, start.entry, view.local_peer, selected.deltas)
 
-    def _describe_trainers(self, fragment: FragmentId, selected: RoundDeltas) -> Trainers:
+    def _describe_trainers(self, fragment: Fragment, selected: RoundDeltas) -> Trainers:
         view = self._view
         # A synchronous round has a delta from every participant, even from one that is offline.
-        present = {*selected.deltas, *(() if selected.slices else view.trainers(fragment))}
+        present = {*selected.deltas, *(() if selected.slices else view.trainers(fragment.id))}
         guests = set(view.state.guests_among(present))
+        credit = {}
+        if fragment.module == DENSE:
+            self._credit.retain_only(view.state.members)
+            fragments = self._replica.weights.layout.fragments
+            for guest in guests.intersection(selected.deltas, view.state.members):
+                experts = view.state.members[guest].experts
+                credit[guest] = self._credit.factor(guest, experts, fragments, fragment.id)
         return Trainers(
             num_joined=view.state.count_trainers(),
             # While the run stops, the peers that have left are the reference for the last deltas.
@@ -248,6 +261,7 @@ class Reducer:
             slow=view.plan.slow.trainers,
             guests=guests if view.state.judges_guests else None,
             waiting=pacing.waiting_guests(view.plan, guests),
+            credit=credit,
         )
 
     async def _propose(self, results: Sequence[MergeResult]) -> None:

@@ -28,7 +28,7 @@ def test_each_feature_begins_in_exactly_one_format() -> None:
         ("aggregation.is_reduced_by_peers", {14, 15}),
         ("aggregation.discounts_stale_deltas", {11, 13}),
         ("aggregation.knows_steps", {15}),
-        ("aggregation.logs_agreement", set()),
+        ("aggregation.logs_member_cosine", set()),
         ("codecs.reports_steps", {15}),
         ("admission.closing_refusal", {11, 13, 14}),
         ("admission.promotion_refusal", {11, 13, 14}),

@@ -126,4 +126,32 @@ def test_a_crowd_that_takes_turns_earns_all_of_its_tokens(is_made_to_wait):
 def test_strangers_set_no_reference_before_the_run_has_members():
     aggregator = aggregator_of(manifest_of("mean"), FRAGMENT)
     aggregator.reduce(draw_deltas(["dan", "eve"]), RoundInfo(Trainers(guests=None)))
-    assert aggregator.agreement is None
+    assert aggregator.member_cosine is None
+
+
+def test_a_guest_saves_up_no_credit_by_skipping_its_turns():
+    torch.manual_seed(0)
+    aggregator = aggregator_of(manifest_of("mean"), FRAGMENT)
+    guests = ["dan", "eve"]
+    for _ in range(5):
+        aggregator.reduce(draw_deltas(MEMBERS + guests), RoundInfo(Trainers(guests=guests)))
+    for number in range(40):
+        trainers = Trainers(guests=guests, waiting=[guests[number % 2]])
+        aggregator.reduce(draw_deltas(MEMBERS), RoundInfo(trainers))
+    deltas = draw_deltas([*MEMBERS, "dan"])
+    deltas["dan"] = replace(deltas["dan"], tokens=(10**6,))
+    result = aggregator.reduce(deltas, RoundInfo(Trainers(guests=guests)))
+    assert 0 < result.deltas["dan"].tokens[0] <= 10 * TOKENS
+
+
+def test_a_round_that_was_not_committed_is_judged_in_the_same_way_again():
+    torch.manual_seed(0)
+    aggregator = aggregator_of(manifest_of("mean"), FRAGMENT)
+    for version in range(6):
+        deltas = draw_deltas([*MEMBERS, "dan"])
+        info = RoundInfo(Trainers(guests=["dan"]), version=version)
+        first = aggregator.reduce(deltas, info)
+    cosine = aggregator.member_cosine
+    assert aggregator.reduce(deltas, info).tokens == first.tokens == (4 * TOKENS,)
+    assert aggregator.member_cosine == pytest.approx(cosine, rel=0.1)
+    assert aggregator.num_rounds == 6

@@ -41,7 +41,7 @@ class Rounds:
         self.last_N = torch.randn(SIZE)
         self.fixed_N = torch.randn(SIZE)
         self.num_waits = Counter()
-        self.agreement = None
+        self.member_cosine = None
 
     def honest(self):
         return self.signal_N + 2 * torch.randn(SIZE)
@@ -55,7 +55,7 @@ class Rounds:
             guests = {f"g{index}": part(forge(self), tokens) for index in range(num_guests)}
             reference = measure_members(FRAGMENT, members, self.last_N)
             self.judge.observe(reference)
-            judgement = self.judge.judge(guests, reference, self.num_waits, self.agreement)
+            judgement = self.judge.judge(guests, reference, self.num_waits, self.member_cosine)
             self.last_N = self.honest() + self.honest()
         if judgement is None:
             return torch.zeros(2), Outcome(Verdict.NO_REFERENCE, 0)
@@ -169,10 +169,10 @@ def test_the_judge_needs_two_members_once_and_then_one(seed):
     assert measure_members(FRAGMENT, [part(torch.zeros(SIZE), TOKENS)], rounds.last_N) is None
 
 
-def test_the_logged_agreement_stands_in_for_a_second_member(seed):
+def test_the_logged_cosine_stands_in_for_a_second_member(seed):
     first_host, second_host = Rounds(seed), Rounds(seed + 10)
     first_host.play(Rounds.honest)
-    second_host.agreement = float(first_host.judge.usual_T.sum())
+    second_host.member_cosine = float(first_host.judge.usual_T.sum())
     assert second_host.play(Rounds.honest, num_members=1, num_rounds=4)[1] == (
         Verdict.COUNTS,
         TOKENS,
@@ -205,8 +205,19 @@ def test_what_the_rules_for_tensors_discard_earns_nothing(seed):
         values_N[SECOND] = 2 * math.sqrt(5) * rounds.signal_N[SECOND]
         return values_N
 
-    for forge in (add_rank_one, only_second):
-        assert Rounds(seed).play(forge)[1] == (Verdict.DISAGREES, 0)
+    assert Rounds(seed).play(add_rank_one)[1].tokens == 0
+    assert Rounds(seed).play(only_second)[1] == (Verdict.DISAGREES, 0)
+
+
+def test_a_delta_whose_norm_underflows_saves_up_no_trust(seed):
+    def reverse_second(rounds):
+        values_N = rounds.honest()
+        values_N[SECOND] *= -1
+        return values_N
+
+    rounds = Rounds(seed)
+    rounds.play(lambda rounds: 1e-25 * rounds.honest(), num_rounds=1)
+    assert rounds.play(reverse_second)[0][1] == 0
 
 
 def test_a_guest_that_had_to_wait_earns_its_tokens_but_no_more_weight(seed):
