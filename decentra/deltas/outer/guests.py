@@ -91,6 +91,23 @@ class _Guests:
         return self.scales_GT / self.norms_G[:, None]
 
 
+@dataclass(frozen=True)
+class _Scores:
+    """The results of the rule for agreement.
+
+    Attributes:
+        agreement_G: Each guest's agreement in this round.
+        proven_G: The lower of that, with an allowance for noise, and its moving average.
+        tensor_trust_GT: A further factor for its weight in each tensor.
+        is_promising_G: Whether it is new, and agrees in this round.
+    """
+
+    agreement_G: Tensor
+    proven_G: Tensor
+    tensor_trust_GT: Tensor
+    is_promising_G: Tensor
+
+
 class PartJudge:
     """Judges the guests' deltas of one part.
 
@@ -143,8 +160,8 @@ class PartJudge:
         lengths_G = guests.norms_G / members.norm
         claimed_G = _column(delta.num_tokens for delta in deltas.values())
         plausible_G = members.num_tokens * rules.plausible_tokens(lengths_G, self._max_weight)
-        ages_G = _column(delta.age for delta in deltas.values())
-        full_weights_G = claimed_G.minimum(plausible_G) / ages_G / members.weight
+        believed_G = claimed_G.minimum(plausible_G)
+        full_weights_G = believed_G / _column(each.age for each in deltas.values()) / members.weight
 
         scores = self._score(list(deltas), guests, members, usual_T)
         weights_G = rules.trust(scores.proven_G) * full_weights_G
@@ -152,29 +169,19 @@ class PartJudge:
         shares_G = self._share_among_copies(guests, weights_G, scores, members)
         weights_G *= shares_G
         delta, passed_T = self._average(guests, weights_G, scores.tensor_trust_GT, members)
+        verdicts = _verdicts(believed_G / members.num_tokens, scores, shares_G, members)
 
-        passed_G = scores.tensor_trust_GT @ (passed_T * members.shares_T)
-        reached_G = passed_G * weights_G / full_weights_G.clamp_min(TINY)
         # A delta that had to wait for its turn contains the work of all rounds since the last one.
-        tokens_G = claimed_G.minimum(
-            plausible_G * _column(1 + num_waits.get(peer, 0) for peer in deltas)
+        num_rounds_G = _column(1 + num_waits.get(peer, 0) for peer in deltas)
+        earned_G = claimed_G.minimum(plausible_G * num_rounds_G) * _credit(
+            weights_G / full_weights_G.clamp_min(TINY),
+            scores.tensor_trust_GT @ (passed_T * members.shares_T),
         )
-        earned_G = tokens_G * (reached_G / FULL_CREDIT).clamp_max(1) * (passed_G >= MIN_COUNTED)
-
-        is_trusted_G = rules.trust(scores.proven_G) >= MIN_COUNTED
-        failures = {
-            Verdict.COPIES: shares_G < MIN_COUNTED,
-            Verdict.TOO_SHORT: claimed_G.minimum(plausible_G) < MIN_TOKENS * members.num_tokens,
-            Verdict.ON_PROBATION: ~is_trusted_G & scores.is_promising_G,
-            Verdict.DISAGREES: ~is_trusted_G
-            | (scores.tensor_trust_GT @ members.shares_T < MIN_COUNTED),
-        }
-        verdicts = dict(zip(deltas, _first_failures(failures), strict=True))
         tokens = {
-            peer: round(earned) if verdicts[peer] is Verdict.COUNTS else 0
-            for peer, earned in zip(deltas, earned_G.tolist(), strict=True)
+            peer: round(earned) if verdict is Verdict.COUNTS else 0
+            for peer, verdict, earned in zip(deltas, verdicts, earned_G.tolist(), strict=True)
         }
-        return Judgement(delta, verdicts, tokens)
+        return Judgement(delta, dict(zip(deltas, verdicts, strict=True)), tokens)
 
     def retain_only(self, guests: Collection[PeerId]) -> None:
         """Forgets all other guests, who start on probation if they return."""
@@ -303,23 +310,6 @@ class PartJudge:
         return _column(passed)
 
 
-@dataclass(frozen=True)
-class _Scores:
-    """The results of the rule for agreement.
-
-    Attributes:
-        agreement_G: Each guest's agreement in this round.
-        proven_G: The lower of that, with an allowance for noise, and its moving average.
-        tensor_trust_GT: A further factor for its weight in each tensor.
-        is_promising_G: Whether it is new, and agrees in this round.
-    """
-
-    agreement_G: Tensor
-    proven_G: Tensor
-    tensor_trust_GT: Tensor
-    is_promising_G: Tensor
-
-
 def _joint_delta(
     pushes_n: Tensor, weights_GT: Tensor, members_n: Tensor, members: Reference
 ) -> PeerDelta | None:
@@ -344,7 +334,28 @@ def _column(values: Iterable[float]) -> Tensor:
     return torch.tensor(list(values), dtype=torch.float64)
 
 
-def _first_failures(failures: Mapping[Verdict, Tensor]) -> list[Verdict]:
-    """Returns each guest's verdict, given which guests fail each check, in order of precedence."""
+def _verdicts(
+    tokens_G: Tensor, scores: _Scores, copy_shares_G: Tensor, members: Reference
+) -> list[Verdict]:
+    """Returns the first check that each guest fails. `tokens_G` is relative to a member's."""
+    is_distrusted_G = rules.trust(scores.proven_G) < MIN_COUNTED
+    has_few_tensors_G = scores.tensor_trust_GT @ members.shares_T < MIN_COUNTED
+    failures = {
+        Verdict.COPIES: copy_shares_G < MIN_COUNTED,
+        Verdict.TOO_SHORT: tokens_G < MIN_TOKENS,
+        Verdict.ON_PROBATION: is_distrusted_G & scores.is_promising_G,
+        Verdict.DISAGREES: is_distrusted_G | has_few_tensors_G,
+    }
     rows = torch.stack(list(failures.values()), dim=1).tolist()
     return [next(compress(failures, row), Verdict.COUNTS) for row in rows]
+
+
+def _credit(weight_fractions_G: Tensor, passed_G: Tensor) -> Tensor:
+    """Returns the fraction of its tokens that each guest earns, [G].
+
+    Args:
+        weight_fractions_G: The fraction of its full weight that each guest has kept.
+        passed_G: The fraction of its delta that the rules for single tensors have let pass.
+    """
+    reached_G = (weight_fractions_G * passed_G).where(passed_G >= MIN_COUNTED, 0)
+    return (reached_G / FULL_CREDIT).clamp_max(1)
