@@ -550,8 +550,9 @@ class SimulatedSwarm:
         for name, peer in self._peers.items():
             if name in result.deltas:
                 tracker = peer.trackers[fragment.id]
-                local_N = tracker.merged_part(tracker.count(step_fraction), update_N)
-                peer.pending_updates[fragment.id] = update_N.sub(local_N, alpha=step_fraction)
+                delta = tracker.count(step_fraction)
+                shift_N = tracker.subtract_merged(update_N.clone(), delta, step_fraction)
+                peer.pending_updates[fragment.id] = shift_N
                 merged_fraction = fmean(result.deltas[name].fractions or [1])
                 peer.merged_steps += merged_fraction * len(peer.steps) / len(peer.trackers)
                 num_trained = sum(map(len, peer.live.values()))

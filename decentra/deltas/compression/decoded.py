@@ -1,4 +1,4 @@
-"""A decoded packet that supports norms, dot products and accumulation without densifying.
+"""A decoded packet that supports norms, inner products and accumulation without densifying.
 
 A packet is the serialised, compressed delta or update of one fragment. Decoded values stay
 quantized or sparse, which saves memory when many deltas are aggregated.
@@ -8,7 +8,7 @@ Shapes: N elements per fragment, n elements per segment, K sparse values, T tens
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 from operator import itemgetter
 
@@ -43,6 +43,8 @@ class DecodedPacket:
     codec: str = "fp32"
     segments: tuple[Segment, ...] = ()
     sparse: SparseValues | None = None
+    # The bounds and the outer optimizer ask for the same norms, which cost a pass over the levels.
+    _norms: dict[tuple[int, ...], Doubles] = field(default_factory=dict, init=False, repr=False)
 
     def dense(self) -> Tensor:
         """Returns all values as a dense fp32 [N] tensor, which may share memory with this object.
@@ -86,15 +88,17 @@ class DecodedPacket:
 
     def norms(self, sizes: Sequence[int]) -> Tensor:
         """Returns the L2 norms of consecutive tensors with these sizes, float64 [T]."""
-        edges = list(accumulate(sizes, initial=0))
-        squares_T = self._dense_products(None, edges)
-        if self.sparse is not None:
-            squares_T += self.sparse.sums_of_squares(edges)
-        return from_numpy(np.sqrt(squares_T))
-
-    def dot(self, other_N: Tensor) -> float:
-        """Returns the inner product with `other_N`, fp32 [N]."""
-        return float(self.inner_products(other_N, (0, self.num_elements))[0])
+        key = tuple(sizes)
+        norms_T = self._norms.get(key)
+        if norms_T is None:
+            edges = list(accumulate(sizes, initial=0))
+            squares_T = self._dense_products(None, edges)
+            if self.sparse is not None:
+                squares_T += self.sparse.sums_of_squares(edges)
+            norms_T = np.sqrt(squares_T)
+            if self.codec != "fp32":  # whose values `dense` shares with the caller
+                self._norms[key] = norms_T
+        return from_numpy(norms_T.copy())
 
     def inner_products(self, other_N: Tensor, edges: Sequence[int]) -> Doubles:
         """Returns the inner product with `other_N` in each interval between `edges`, [T]."""
@@ -112,9 +116,13 @@ class DecodedPacket:
         """
         end = self.num_elements if end is None else end
         array_N = total_N.numpy()
-        for first, values_n in self._dense_pieces(start, end):
-            total_n = array_N[first : first + len(values_n)]
-            from_numpy(total_n).add_(from_numpy(values_n), alpha=weight)
+        for first, values, offset, count in self._overlaps(start, end):
+            total_n = array_N[first : first + count]
+            if isinstance(values, QuantizedValues):
+                values.narrow(0, offset, count).add_to(total_n, weight)
+            else:
+                values_n = values.numpy()[offset : offset + count]
+                from_numpy(total_n).add_(from_numpy(values_n), alpha=weight)
         if self.sparse is not None:
             self.sparse.add_to(total_N, weight, start, end)
 

@@ -118,10 +118,11 @@ def encode_update(
         kept_fraction *= shrink_factor
 
     if codec not in (EXACT_CODEC, FINE_CODEC) and codecs.has_residuals:
-        left_out_N = update_N.sub_(decoded.dense())
+        left_out_N = update_N
+        decoded.add_to(left_out_N, -1.0)
         # Clipping removed a fraction of both the deltas and the previous residual. Trainers add
         # their lost fraction to their next deltas, but the residual's must be carried over here.
-        if decoded_residual is not None:
+        if decoded_residual is not None and kept_fraction < 1:
             decoded_residual.add_to(left_out_N, 1 - kept_fraction)
         residual = encode_packet(fragment, left_out_N, FINE_CODEC)
     elif not is_single:

@@ -12,7 +12,7 @@ Shapes: n elements and T tensors per part (see `Fragment.parts`), P peers, S sta
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.metadata import entry_points
 from typing import ClassVar
 
@@ -27,7 +27,7 @@ from decentra.deltas.compression.batch import weighted_sum
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.norms import tensor_sizes
+from decentra.deltas.outer.norms import tensor_norms, tensor_sizes
 from decentra.deltas.outer.whitening import amplify_weak_directions
 from decentra.errors import ConfigError
 
@@ -150,12 +150,9 @@ class AdaptiveSum(OuterOptimizer):
     is_sync_only = True
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
-        total_n = torch.zeros(part.num_elements)
-        sum_of_squares = 0.0
-        for delta in deltas:
-            values_n = delta.values()
-            total_n.add_(values_n)
-            sum_of_squares += float(values_n @ values_n)
+        total_n = weighted_mean(part, [replace(delta, weight=1.0) for delta in deltas])
+        norms = [delta.kept * float(tensor_norms(delta.sent, part).norm()) for delta in deltas]
+        sum_of_squares = sum(norm**2 for norm in norms)
         overlap = float(total_n @ total_n) / sum_of_squares if sum_of_squares else 1.0
         return total_n.mul_(self.lr / max(self.lr, overlap))
 

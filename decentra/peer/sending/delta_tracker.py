@@ -187,17 +187,20 @@ class DeltaTracker:
             return None
         return torch.sub(weights_N, live_N).mul_(self.delta.error_decay)
 
-    def merged_part(self, delta: Delta, update_N: Tensor) -> Tensor:
-        """Returns the tensor to subtract from the live weights once `delta` is fully merged.
+    def subtract_merged(self, update_N: Tensor, delta: Delta, step_fraction: float) -> Tensor:
+        """Turns an update that includes this peer's delta into the change of the live weights.
 
         Args:
+            update_N: The change of the committed weights, fp32. It is modified and returned.
             delta: This peer's delta in the update.
-            update_N: The change of the committed weights, fp32.
+            step_fraction: The factor by which the update was clipped.
         """
-        local_N = delta.decoded(self.fragment).dense()
-        if delta.error_decay:
-            local_N = (1 - delta.error_decay) * local_N
-        return local_N if self.codecs.has_residuals else torch.where(update_N != 0, local_N, 0.0)
+        decoded = delta.decoded(self.fragment)
+        weight = -step_fraction * (1 - delta.error_decay)
+        if not self.codecs.has_residuals:
+            return update_N.add_(torch.where(update_N != 0, decoded.dense(), 0.0), alpha=weight)
+        decoded.add_to(update_N, weight)
+        return update_N
 
     def _new_tokens(self, progress: TrainerProgress, *, is_last: bool) -> tuple[int, ...]:
         counted_tokens = self.counted_tokens or (0,) * len(progress.tokens)

@@ -221,8 +221,7 @@ def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor)
     assert tracker is not None, "only trained fragments have a difference"
     own_delta = tracker.settle(change.fragment_state, change.own_delta)
     if own_delta is not None and change.own_delta is not None:
-        local_N = tracker.merged_part(own_delta, difference_N)
-        difference_N.sub_(local_N, alpha=change.own_delta.step_fraction)
+        tracker.subtract_merged(difference_N, own_delta, change.own_delta.step_fraction)
     if live.memory is not None:
         live.memory.put("shift", change.fragment, difference_N)
 

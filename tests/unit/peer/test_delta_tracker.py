@@ -106,7 +106,7 @@ def test_with_error_decay_a_trainer_keeps_a_part_of_what_nobody_else_has(run_for
     taken_N = torch.where(sent_N > 0, sent_N, 0.0)
     update_N = 2 * taken_N
     weights_N += update_N
-    live_N += update_N - tracker.merged_part(tracker.count(1.0), update_N)
+    live_N += tracker.subtract_merged(update_N, tracker.count(1.0), 1.0)
     torch.testing.assert_close(
         live_N - weights_N, 0.75 * (trained_N - (taken_N if run_format == 13 else sent_N))
     )

@@ -192,44 +192,65 @@ class QuantizedValues:
 
     def write_to(self, out_n: Floats) -> None:
         """Dequantizes into `out_n`. The result is bitwise identical on every machine."""
-        for start in range(0, self.num_elements, PIECE_ELEMENTS):
+        for start, levels_MB, scales_M1, wanted in self._unpack():
             piece_n = out_n[start : start + PIECE_ELEMENTS]
-            if self.first % BLOCK_ELEMENTS or len(piece_n) % BLOCK_ELEMENTS:
-                blocks_n = np.empty(len(piece_n) + 2 * BLOCK_ELEMENTS, np.float32)
-                piece_n[:] = self._dequantize(start, len(piece_n), blocks_n)
+            if len(piece_n) == levels_MB.numel():
+                torch.mul(levels_MB, scales_M1, out=from_numpy(_as_blocks(piece_n)))
             else:
-                self._dequantize(start, len(piece_n), piece_n)
+                piece_n[:] = levels_MB.mul_(scales_M1).numpy().reshape(-1)[wanted]
+
+    def add_to(self, total_n: Floats, weight: float) -> None:
+        """Adds `weight` times the values to `total_n`."""
+        for start, levels_MB, scales_M1, wanted in self._unpack():
+            piece_n = total_n[start : start + PIECE_ELEMENTS]
+            if len(piece_n) == levels_MB.numel():
+                from_numpy(_as_blocks(piece_n)).addcmul_(levels_MB, scales_M1, value=weight)
+            else:
+                from_numpy(piece_n).add_(levels_MB.mul_(scales_M1).view(-1)[wanted], alpha=weight)
 
     def pieces(self) -> Iterator[tuple[int, Floats]]:
         """Yields the (start, values) of consecutive pieces, each overwriting the previous one."""
-        blocks_n = np.empty(min(PIECE_ELEMENTS, self.num_elements) + 2 * BLOCK_ELEMENTS, np.float32)
-        for start in range(0, self.num_elements, PIECE_ELEMENTS):
-            length = min(PIECE_ELEMENTS, self.num_elements - start)
-            yield start, self._dequantize(start, length, blocks_n)
+        for start, levels_MB, scales_M1, wanted in self._unpack():
+            yield start, levels_MB.mul_(scales_M1).numpy().reshape(-1)[wanted]
 
-    def _dequantize(self, start: int, length: int, blocks_n: Floats) -> Floats:
-        """Writes the blocks that overlap a subrange into `blocks_n`, and returns the subrange."""
-        first_block, num_skipped = divmod(self.first + start, BLOCK_ELEMENTS)
-        num_blocks = _num_blocks(num_skipped + length)
+    def _unpack(self) -> Iterator[tuple[int, Tensor, Tensor, slice]]:
+        """Unpacks consecutive pieces into one buffer, which stays in the CPU cache.
+
+        Yields:
+            The start of a piece, the fp32 levels [M, B] and the scales [M, 1] of the blocks that it
+            overlaps, and its place among those levels.
+        """
+        packed = np.frombuffer(self.packed, np.uint8)
         block_bytes = BLOCK_ELEMENTS * self.bits // 8
-        first_byte = first_block * block_bytes
-        packed = np.frombuffer(self.packed[first_byte:][: num_blocks * block_bytes], np.uint8)
+        max_blocks = _num_blocks(min(PIECE_ELEMENTS, self.num_elements)) + 1
+        buffer_MB = np.empty((max_blocks, BLOCK_ELEMENTS), np.float32)
+        for start in range(0, self.num_elements, PIECE_ELEMENTS):
+            first_block, num_skipped = divmod(self.first + start, BLOCK_ELEMENTS)
+            wanted = slice(
+                num_skipped, num_skipped + min(PIECE_ELEMENTS, self.num_elements - start)
+            )
+            end_block = first_block + _num_blocks(wanted.stop)
+            levels_MB = buffer_MB[: end_block - first_block]
+            piece_bytes = packed[first_block * block_bytes : end_block * block_bytes]
+            _unpack_levels(piece_bytes, self.bits, levels_MB.reshape(-1))
+            scales_M1 = self.scales_M[first_block:end_block, None]
+            yield start, from_numpy(levels_MB), from_numpy(scales_M1), wanted
 
-        num_levels = len(packed) * 8 // self.bits
-        levels_n = blocks_n[:num_levels]
-        if self.bits == 2:
-            _INT2_LEVELS.take(packed, axis=0, out=levels_n.reshape(-1, 4), mode="wrap")
-        elif self.bits == 4:
-            words = packed.astype("<u2")
-            words |= words * 16  # faster than a shift
-            words &= 0x0F0F
-            levels_n[:] = words.view(np.int8) - 8
-        else:
-            levels_n[:] = packed.view(np.int8)
-        levels_MB = blocks_n[: num_blocks * BLOCK_ELEMENTS].reshape(-1, BLOCK_ELEMENTS)
-        scales_M1 = self.scales_M[first_block : first_block + num_blocks, None]
-        from_numpy(levels_MB).mul_(from_numpy(scales_M1))
-        return blocks_n[num_skipped : num_skipped + length]
+
+def _unpack_levels(packed: npt.NDArray[np.uint8], bits: int, out_n: Floats) -> None:
+    """Writes the levels in `packed` to the start of `out_n`."""
+    levels_n = out_n[: len(packed) * 8 // bits]
+    if bits == 2:
+        _INT2_LEVELS.take(packed, axis=0, out=levels_n.reshape(-1, 4), mode="wrap")
+    elif bits == 4:
+        words = packed.astype("<u2")
+        words |= words * 16  # faster than a shift
+        words &= 0x0F0F
+        signed_n = words.view(np.int8)
+        signed_n -= 8
+        from_numpy(levels_n).copy_(from_numpy(signed_n))  # torch casts faster than numpy
+    else:
+        levels_n[:] = packed.view(np.int8)
 
 
 def _word_dtype(bits: int) -> str:
