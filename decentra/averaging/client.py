@@ -8,7 +8,7 @@ Transfers, status queries and admin commands are separate calls.
 import asyncio
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -55,7 +55,14 @@ from decentra.protocol.messages import (
     SwarmView,
     Term,
 )
-from decentra.protocol.requests import ChunkCallback, GetBlob, PutDeltas, PutLog, PutUpdates
+from decentra.protocol.requests import (
+    MAX_OPEN_UPLOADS,
+    ChunkCallback,
+    GetBlob,
+    PutDeltas,
+    PutLog,
+    PutUpdates,
+)
 from decentra.protocol.run_state import RunState
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.protobuf import dump, parse
@@ -231,9 +238,10 @@ class AveragingClient:
         self._ownership = b"" if key is None else sign_statement(key, trust.run_id, Ownership())
         self._pinned: PinnedChannel | None = None  # shared by all calls but `connect`
         self._connect_lock = asyncio.Lock()
-        # The host reads one packet upload at a time, so a concurrent upload would block the
-        # connection.
+        # The host reads one packet upload at a time, so interleaved uploads would block the
+        # connection. The next one may begin before the host has answered.
         self._packets_lock = asyncio.Lock()
+        self._open_uploads = asyncio.Semaphore(MAX_OPEN_UPLOADS)
 
     async def describe(self) -> tuple[Manifest, PinnedChannel]:
         """Returns the run's manifest and the channel to its service, both verified."""
@@ -342,13 +350,20 @@ class AveragingClient:
             chunks: The packet data. A chunk must not span two packets.
         """
 
+        sending = AsyncExitStack()
+
         async def frames() -> AsyncIterator[bytes]:
             yield dump(pb.Frame(messages=[serialization.pack(request)]))
             async for chunk in chunks:
                 yield dump(pb.Frame(data=bytes(chunk)))
+            await sending.aclose()
 
-        lock = nullcontext() if isinstance(request, PutLog) else self._packets_lock
-        async with lock, self._shared_channel() as pinned:
+        async with AsyncExitStack() as stack:
+            if not isinstance(request, PutLog):
+                await stack.enter_async_context(self._open_uploads)
+                await sending.enter_async_context(self._packets_lock)
+                stack.push_async_exit(sending)
+            pinned = await stack.enter_async_context(self._shared_channel())
             invoke = rpc.multicallable(pinned.channel, "Upload")
             with pinned.keepalive.during_transfer(self._metadata, is_upload=True):
                 call = invoke(frames(), metadata=self._metadata)

@@ -59,7 +59,7 @@ from decentra.protocol.coordination.views import split_view
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log_encoding import SignedEntries, parse_link, without_signature
 from decentra.protocol.messages import Hello, Rejected
-from decentra.protocol.requests import GetBlob, PutLog
+from decentra.protocol.requests import MAX_OPEN_UPLOADS, GetBlob, PutLog
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
 from decentra.runtime.transport.listener import Listener, bind
@@ -68,9 +68,9 @@ from decentra.runtime.transport.transfer_queue import TransferQueue
 
 MAX_LOGGED_ANSWER_CHARS = 1000
 MAX_MALFORMED_FRAMES = 20  # Per stream. The stream is closed when it reaches this limit.
-# Concurrent uploads per peer. A peer uploads packets and its log at the same time, and after a
-# reconnect both uploads may also still be open on the old connection.
-MAX_UPLOADS = 4
+# Concurrent uploads per peer. After a reconnect, its uploads may also still be open on the old
+# connection.
+MAX_UPLOADS = 2 * MAX_OPEN_UPLOADS
 # The log is read in pages, which are limited both in entries and in bytes.
 ENTRIES_PER_PAGE = 256
 PAGE_BYTES = 512 << 10

@@ -581,12 +581,14 @@ class TrainerProxy:
         """
         fragments = self._changing_fragments  # All other fragments always hold the global weights.
         with self._throughput.paused():  # The host would otherwise classify the trainer as slow.
-            async with self._reserve_lock, self._reserved(fragments):
-                await self._wait_for_answers(fragments)  # The buffers may hold unapplied changes.
-                if version := await fill(fragments):
-                    await self._channel.request_evaluation(fragments, *version)
-                else:
-                    await self._channel.request_evaluation((), 0, NO_DIGEST)
+            async with self._reserve_lock:
+                await self._wait_for_answers(fragments)  # Each response applies deferred writes.
+                async with self._reserved(fragments):
+                    await self._wait_for_answers(fragments)  # These still occupy the buffers.
+                    if version := await fill(fragments):
+                        await self._channel.request_evaluation(fragments, *version)
+                    else:
+                        await self._channel.request_evaluation((), 0, NO_DIGEST)
 
     @property
     def swaps_all_fragments(self) -> bool:
@@ -597,11 +599,9 @@ class TrainerProxy:
     async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:
         """Protects buffers from concurrent writes for the duration of the `with` block.
 
-        Requests made in the block are ordered after all earlier writes. This method does not drain
-        later writes, because a slow trainer receives new updates during every step and the wait
-        might never end.
+        Requests made in the block are ordered after all earlier writes, except deferred ones, which
+        `SharedMemory.live` adds. Waiting for those writes would delay a snapshot by a step.
         """
-        await self._wait_for_answers(fragments)  # Each response also applies the deferred writes.
         self.memory.reserve(fragments)
         self.send_pending()
         try:
@@ -666,10 +666,7 @@ class TrainerProxy:
             await asyncio.wait(self._pending_requests)
 
     async def _wait_for_answers(self, fragments: Collection[FragmentId]) -> None:
-        """Sends pending writes, and waits for the requests so far that use these fragments.
-
-        Waiting for other requests as well would delay a snapshot by a step.
-        """
+        """Sends pending writes, and waits for the requests so far that use these fragments."""
         self.send_pending()
         requested = set(fragments)
         tasks = [

@@ -21,6 +21,9 @@ from decentra.protocol.messages import DeltaId, LogPosition, PeerView, SwarmView
 # Large chunks reduce overhead, but each must arrive within the inactivity timeout, `timing.IDLE_S`.
 # At the slowest supported download speed, a chunk of this size takes about half of that time.
 CHUNK_BYTES = 256 << 10
+# The uploads of packets that a peer may have open at the host. With only one, its link would idle
+# for a round trip after each.
+MAX_OPEN_UPLOADS = 2
 NO_FRAGMENT = FragmentId("")
 
 

@@ -1,9 +1,6 @@
 """Straggler mitigation for asynchronous runs: a barrier with an adaptive timeout.
 
-In each round, the barrier waits for one arrival from each source. It is used in two places:
-
-- A reducer waits for a delta from each trainer.
-- A trainer waits for an update to each fragment.
+In each round, a reducer's barrier waits for one arrival (a delta) from each source (a trainer).
 
 A source's latency is the time from the end of its previous round to its next arrival. A source that
 exceeds twice the median latency is marked as a straggler. Later rounds do not wait for it until it

@@ -53,7 +53,7 @@ from decentra.swarm.tensors import RunTensors
 Weights = Mapping[FragmentId, Tensor]  # One fp32 [N] vector per fragment.
 
 # The time from a delta's snapshot to its update, as a fraction of an async round. This is what
-# `tests/bench/pretraining_links.py` measures if the host's uplink is not the bottleneck.
+# `tests/bench/pace.py` measures if the host's uplink is not the bottleneck.
 UPDATE_DELAY = 0.24
 
 

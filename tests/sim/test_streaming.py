@@ -17,7 +17,7 @@ from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.peer.sending.finite_guard import MAX_DISCARDED_DELTAS
-from decentra.peer.sending.streaming import fragment_positions
+from decentra.peer.sending.streaming import find_anchor, fragment_positions
 from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.timing import LINGER_S
@@ -30,6 +30,7 @@ from tests.sim.world import World
 ROUND_S = 8.0
 STEP_S = 0.32
 NUM_ROUNDS = 5
+NUM_WARMUP_ROUNDS = 8  # trainers that joined within a round skip some deltas to fall into step
 DENSE_8 = [(f"layers.{layer}.w", (16, 16)) for layer in range(8)]
 
 
@@ -133,7 +134,7 @@ async def start(swarm: Swarm, seed: int = 0) -> tuple[World, list[Flight]]:
         await asyncio.sleep(rng.uniform(0, 3 * ROUND_S / len(swarm.step_s)))
     update_bytes = FLOAT_BYTES * world.layout.num_elements * len(swarm.step_s)
     world.machines[HOST].uplink.bytes_per_s = update_bytes / (swarm.host_load * ROUND_S)
-    await world.until_rounds(4)
+    await world.until_rounds(NUM_WARMUP_ROUNDS)
     return world, flights
 
 
@@ -252,8 +253,7 @@ async def test_a_steady_flow_of_small_deltas_does_not_hold_back_updates() -> Non
     """Many trainers cause such a flow, and so can a hostile one."""
     world, flights = await start(Swarm(step_s=(STEP_S,) * 3))
     inboxes = world.agent(HOST).delta_queues
-    *_, last = fragment_positions(world.layout)
-    untrained = DeltaHeader(last, DeltaId("other", 1))
+    untrained = DeltaHeader(world.layout.fragments[0].id, DeltaId("other", 1))
 
     async def send_steadily() -> None:
         while inboxes.receive(PeerId("other"), untrained, b"", now()):  # noqa: ASYNC110
@@ -282,7 +282,7 @@ async def test_fragments_share_log_entries_if_the_host_cannot_send_one_for_each(
 async def test_a_peer_that_sends_all_fragments_at_once_keeps_up() -> None:
     """Earlier releases do that."""
     world, flights = await start(Swarm(step_s=(STEP_S,) * 3))
-    world.agent(PeerId("t0")).sender.schedule._margin = lambda: 1.0
+    world.agent(PeerId("t0")).sender.schedule._may_split_batches = lambda: False
     await world.until_rounds(3)
     assert (await measure(world, flights)).round_s <= ROUND_S + STEP_S
     num_flights = Counter(flight.peer for flight in flights)
@@ -311,7 +311,8 @@ async def test_a_trainer_pauses_if_only_a_late_fragment_is_never_finite() -> Non
     world, _ = await start(Swarm(step_s=(STEP_S,)))
     trainer = world.trainer_processes[0].trainer
     guard = world.agent(PeerId("t0")).sender.guard
-    *_, last = fragment_positions(world.layout)
+    anchor = find_anchor(world.layout, trainer.trained)
+    *_, last = fragment_positions(world.layout, anchor, margin=0.0)
 
     def spoil_until_paused() -> bool:
         trainer.values[last][0] = torch.nan
@@ -320,9 +321,13 @@ async def test_a_trainer_pauses_if_only_a_late_fragment_is_never_finite() -> Non
     await world.until(spoil_until_paused, (MAX_DISCARDED_DELTAS + 1) * ROUND_S)
 
 
-def test_each_range_of_experts_is_spread_over_the_round_and_the_router_is_last() -> None:
-    positions = fragment_positions(layout.build_layout(mixture(32, 4)))
-    assert list(positions)[-1] == "router/0"
+@pytest.mark.parametrize("margin", [1 / 16, 1 / 4, 1 / 2])
+def test_each_range_of_experts_is_spread_and_the_router_leaves_the_margin(margin: float) -> None:
+    model = layout.build_layout(mixture(32, 4))
+    anchor = find_anchor(model, [fragment.id for fragment in model.fragments])
+    assert anchor == "router/0"
+    positions = fragment_positions(model, anchor, margin)
+    assert margin <= 1 - positions[anchor] < margin + 1 / 32
     for first in range(32 - 8):
         own = sorted(positions[f"expert.{expert}/0"] for expert in range(first, first + 8))
         assert max(after - before for before, after in pairwise([0, *own, 1])) < 1 / 4

@@ -13,8 +13,10 @@ from decentra.deltas.fragments.layout import Layout
 from decentra.ids import FragmentId, get_experts
 from decentra.ipc.messages import TrainerSchedule
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerTotals
+from decentra.peer.tasks import Signal
 
 TOKENS_PER_STEP = 8
+REPLY_S = 0.001
 NOISE_DIVISOR = 4096  # a step adds random int8 values divided by this
 
 
@@ -88,6 +90,7 @@ class SimTrainer:
         self._wait_until_awake = wait_until_awake
         self._on_steps: Callable[[], None] = lambda: None
         self._step_limit: int | None = None
+        self._step_ended = Signal()
         self._snapshot: dict[FragmentId, Tensor] = {}  # while the peer reads it
         self._awaiting_load = set[FragmentId]()  # adopted, and trained from their next load on
 
@@ -96,11 +99,16 @@ class SimTrainer:
         while self._max_steps is None or self.num_steps < self._max_steps:
             await asyncio.sleep(self.step_s)
             await self._wait_until_awake()
-            is_at_limit = self._step_limit is not None and self.num_steps >= self._step_limit
-            if not self.is_paused and not is_at_limit:
+            if self._may_step:
                 self._step()
+            self._step_ended.set()
         self.is_finished = True
         self._on_steps()
+
+    @property
+    def _may_step(self) -> bool:
+        is_at_limit = self._step_limit is not None and self.num_steps >= self._step_limit
+        return not (self.is_paused or self.is_finished or is_at_limit)
 
     def finish(self) -> None:
         """Makes the current step the last one."""
@@ -161,7 +169,10 @@ class SimTrainer:
             self._snapshot = {}
 
     async def settle(self) -> None:
-        await asyncio.sleep(self.step_s / 2)
+        """Waits for the end of the running step, where a real trainer serves requests."""
+        if self._may_step:
+            await self._step_ended.next().wait()
+        await asyncio.sleep(REPLY_S)
 
     def exchanging(self, _arriving: object = ()) -> AbstractAsyncContextManager[None]:
         return nullcontext()

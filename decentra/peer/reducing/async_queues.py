@@ -25,7 +25,7 @@ from decentra.protocol import pacing, timing, validation
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.stragglers import StragglerPolicy
 
-SMALL_PACKET_BYTES = 1 << 18  # below this size, message overhead outweighs the packet itself
+SMALL_PACKET_BYTES = 1 << 15  # below this size, a log entry of its own adds notably to an update
 # Guests that send out of turn must not overload the reducer. Slow ones do so for honest reasons.
 MAX_GUESTS_PER_PLACE = 2
 
@@ -150,7 +150,6 @@ class AsyncDeltaQueues(DeltaQueues):
         super().__init__(session, deps)
         self._pacing = self._view.state.rules.pacing
         self._aggregation = self._view.state.rules.aggregation
-        self._small_delta_at = -math.inf  # when the newest small delta arrived
         self._ready_since = math.inf  # since when fragments have been ready, but held back
         self._queues: dict[FragmentId, DeltaQueue] = {}
 
@@ -170,8 +169,6 @@ class AsyncDeltaQueues(DeltaQueues):
         self.get_queue(header.fragment).add(
             sender, ReceivedDelta(header, packet, now), is_slow=is_slow
         )
-        if len(packet) < SMALL_PACKET_BYTES and not is_guest:
-            self._small_delta_at = now
         self.changed.set()
         return True
 
@@ -210,20 +207,19 @@ class AsyncDeltaQueues(DeltaQueues):
     def _linger_until(self, due_fragments: Sequence[FragmentId], ready_since: float) -> float:
         """Returns how long to delay ready fragments in order to batch them, as an absolute time.
 
-        Each log entry is broadcast to all peers, so committing several updates in one entry saves
-        traffic. The delay lasts until the small deltas pause, and is bounded because those of many
-        streaming trainers never do. With partial participation, the full delay costs little,
-        because the next cohort of trainers has to wait for the remaining fragments anyway.
+        Each log entry is broadcast to all peers, so committing several small updates in one entry
+        saves traffic. With partial participation, a longer delay costs little, because the next
+        cohort of trainers has to wait for the remaining fragments anyway.
         """
-        latest = ready_since + timing.TICK_S
         packets = (
             delta.packet
             for fragment in due_fragments
             for delta in self.get_queue(fragment).deltas.values()
         )
-        if self._view.plan.current_trainers and max(map(len, packets)) < SMALL_PACKET_BYTES:
-            return latest
-        return min(latest, self._small_delta_at + timing.LINGER_S)
+        if max(map(len, packets)) >= SMALL_PACKET_BYTES:
+            return ready_since
+        is_sampled = bool(self._view.plan.current_trainers)
+        return ready_since + (timing.TICK_S if is_sampled else timing.LINGER_S)
 
     async def select(self, fragment: Fragment, now: float) -> RoundDeltas:
         view = self._view

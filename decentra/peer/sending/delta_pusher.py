@@ -10,6 +10,7 @@ restarts or is replaced. Retransmissions have the same sequence number and the s
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -24,7 +25,7 @@ from decentra.peer.tasks import TRANSIENT_ERRORS, Signal, loop_time, report_fail
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.protocol import timing, validation
 from decentra.protocol.messages import DeltaId
-from decentra.protocol.requests import DeltaHeader, PutDeltas
+from decentra.protocol.requests import MAX_OPEN_UPLOADS, DeltaHeader, PutDeltas
 from decentra.runtime.system import EventSink
 
 MAX_CONCURRENT_PUSHES = 8  # a slow link supports only a few concurrent uploads
@@ -52,7 +53,7 @@ class _Receipt:
 
 
 class DeltaPusher(ABC):
-    """Sends pending deltas to their reducers, with at most one request per reducer at a time.
+    """Sends pending deltas to their reducers, in one request for all that have accumulated.
 
     Attributes:
         changed: A signal that is set when a request finishes or an acknowledgement times out.
@@ -75,7 +76,8 @@ class DeltaPusher(ABC):
         self._links = links
         self._local_queues = local_queues
         self._events = events
-        self._busy_reducers: set[PeerId] = set()
+        self._num_requests = Counter[PeerId]()
+        self._uploading: set[tuple[PeerId, FragmentId]] = set()
         self._receipts: dict[FragmentId, _Receipt] = {}
         self._untrained: dict[FragmentId, DeltaId] = {}  # empty deltas that are queued for sending
 
@@ -88,14 +90,20 @@ class DeltaPusher(ABC):
         by_reducer: dict[PeerId, list[OutgoingDelta]] = {}
         for fragment in fragments:
             reducer = self._view.get_reducer(fragment)
-            outgoing = (
-                None if reducer in self._busy_reducers else self._next_delta(fragment, reducer)
-            )
+            # Other reducers share the fragments, so their requests overlap anyway.
+            max_requests = MAX_OPEN_UPLOADS if reducer == self._view.host else 1
+            if (
+                self._num_requests[reducer] >= max_requests
+                or (reducer, fragment) in self._uploading
+            ):
+                continue
+            outgoing = self._next_delta(fragment, reducer)
             if outgoing is not None:
                 by_reducer.setdefault(reducer, []).append(outgoing)
         for reducer, deltas in by_reducer.items():
-            if len(self._busy_reducers) < MAX_CONCURRENT_PUSHES:
-                self._busy_reducers.add(reducer)
+            if self._num_requests.total() < MAX_CONCURRENT_PUSHES:
+                self._num_requests[reducer] += 1
+                self._uploading.update((reducer, header.fragment) for header, _ in deltas)
                 tasks.create_task(self._request(reducer, deltas))
 
     def is_delivered(self, fragment: FragmentId) -> bool:
@@ -172,7 +180,8 @@ class DeltaPusher(ABC):
             self._report_failed_reducer(reducer)
             await asyncio.sleep(timing.RETRY_S)
         finally:
-            self._busy_reducers.discard(reducer)
+            self._num_requests -= Counter([reducer])
+            self._uploading -= {(reducer, header.fragment) for header, _ in deltas}
             self.changed.set()
 
     def _record_receipt(

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from itertools import filterfalse
 
 from decentra.ids import Digest, FragmentId
-from decentra.peer.sending.delta_schedule import DeltaSchedule, Group
+from decentra.peer.sending.delta_schedule import DeltaSchedule, Group, LinkQueues
 from decentra.peer.sending.departure import Departure
 from decentra.peer.sending.sender import Sender
 from decentra.peer.tasks import Signal, loop_time, report_failure
@@ -128,15 +128,28 @@ class DeltaSender(Sender):
             self._abandon_unmerged()
             await self._release_for_evaluation()
         self.schedule_trainer()
-        group = self.schedule.next_group(now, self._queued_fragments())
+        group = self.schedule.next_group(now, self._link_queues())
         if group is not None:
-            await self._encode(group)
+            pushing = pushes.create_task(self._keep_pushing(pushes))
+            try:
+                await self._encode(group)
+            finally:
+                pushing.cancel()
             self.schedule_trainer()
+        self._push(pushes)
+        return group is not None and self.schedule.is_streaming
+
+    def _push(self, pushes: asyncio.TaskGroup) -> None:
         if self.session.is_open:
             # Skip fragments that may have diverged from the global model and await a download.
             is_unsettled = self.replica.backlog.is_unsettled
-            self.pusher.push(filterfalse(is_unsettled, self.trainer_sync.trackers), pushes)
-        return group is not None and self.schedule.is_streaming
+            self.pusher.push(filterfalse(is_unsettled, self.schedule.upload_order), pushes)
+
+    async def _keep_pushing(self, pushes: asyncio.TaskGroup) -> None:
+        """Keeps the uplink busy while a snapshot waits for the end of a step."""
+        while True:
+            self._push(pushes)
+            await self.pusher.changed.next().wait()
 
     def _abandon_unmerged(self) -> None:
         """Stops flushing the fragments that have used up their quota of final deltas."""
@@ -158,14 +171,13 @@ class DeltaSender(Sender):
         if has_stopped or self.schedule.is_streaming or self.schedule.is_due(loop_time()):
             self.wakeup.set()
 
-    def _queued_fragments(self) -> list[FragmentId]:
-        """Returns the fragments whose delta or update waits for a link, and not for its merge."""
-        return [
-            fragment
-            for fragment, tracker in self.trainer_sync.trackers.items()
-            if tracker.delta is not None
-            and (self.replica.backlog.has(fragment) or not self.pusher.is_delivered(fragment))
-        ]
+    def _link_queues(self) -> LinkQueues:
+        trackers = self.trainer_sync.trackers
+        in_flight = [fragment for fragment in trackers if trackers[fragment].delta is not None]
+        return LinkQueues(
+            up=list(filterfalse(self.pusher.is_delivered, in_flight)),
+            down=list(filter(self.replica.backlog.has, in_flight)),
+        )
 
     def _free_fragments(self, fragments: Iterable[FragmentId]) -> list[FragmentId]:
         """Returns those fragments that have no delta in flight and may have new progress."""
@@ -185,6 +197,7 @@ class DeltaSender(Sender):
     async def _encode(self, group: Group) -> None:
         fragments = self._free_fragments(group.fragments)
         started_at = loop_time()
+        totals = self._trainer.totals
         if not fragments and group.ends_batch:
             return
         if group.begins_batch:
@@ -206,6 +219,6 @@ class DeltaSender(Sender):
                 continue
             self._untrained[fragment] = (self.replica.weights[fragment].digest, tracker.num_steps)
             self.pusher.report_untrained(fragment, self._encoder.delta_id)
-        self.schedule.record_group(group, encoded, started_at)
+        self.schedule.record_group(group, encoded, started_at, totals)
         if not encoded and self._final_steps:
             self.session.is_heartbeat_due.set()

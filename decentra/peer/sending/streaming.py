@@ -5,17 +5,18 @@ this delay, the staler the update. If all fragments are copied at once, most of 
 queues of the peer's and the host's links. A peer therefore copies each fragment at its own
 *position* in the round, which all peers derive from the layout.
 
-The last position belongs to a small fragment that all peers train, and a peer starts its next round
-only when that fragment has been merged. This aligns the peers' rounds without a shared clock, so a
-reducer waits only briefly for its last delta.
+One small fragment that all peers train is the *anchor*. A peer starts its next round only when its
+anchor has been merged. This aligns the peers' rounds without a shared clock, so a reducer waits
+only briefly for its last delta. The anchor is sent a *margin* before the end of the round, and the
+fragments after it keep the links busy while it is merged.
 
 Positions and progress are fractions of a round. This module performs no I/O.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
 
-from decentra.deltas.fragments.layout import Layout
+from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.ids import FragmentId, get_experts
 from decentra.protocol import timing
 
@@ -23,10 +24,10 @@ GOLDEN_RATIO = (1 + 5**0.5) / 2
 # The time for merging a small delta and for the round trips to the host, on a distant home link.
 LATENCY_S = 2 * timing.TICK_S
 MIN_MARGIN = 1 / 16
-# Shorter rounds are not streamed, because a saturated link idles for about two margins in each.
-MAX_MARGIN = 1 / 4
-# A fragment is skipped if its previous delta is still in flight this shortly before its position.
-# That delta was merged in the present round, so the next one would wait for a whole round.
+# Shorter rounds are not streamed, because their deltas are in flight for most of a round anyway.
+MAX_MARGIN = 1 / 2
+# A fragment is skipped if its previous delta is overdue this shortly before its position.
+# That delta is merged in the present round, so the next one would wait for a whole round.
 MIN_REMAINING_FRACTION = 1 / 4
 # The approximate size of a log entry with one update, and of each delta that it lists.
 ENTRY_BYTES = 700
@@ -34,36 +35,50 @@ SENDER_BYTES = 200
 MAX_LOG_LOAD = 1 / 4  # the fraction of a round that the host may spend on sending those entries
 
 
-def fragment_positions(layout: Layout) -> dict[FragmentId, float]:
+def find_anchor(layout: Layout, trained: Collection[FragmentId]) -> FragmentId:
+    """Returns the smallest trained fragment, preferring those that all peers train."""
+    candidates = [fragment for fragment in _interleaved(layout) if fragment.id in trained]
+    anchor = min(candidates, key=lambda each: (bool(get_experts(each.module)), each.num_elements))
+    return anchor.id
+
+
+def fragment_positions(
+    layout: Layout, anchor: FragmentId, margin: float
+) -> dict[FragmentId, float]:
     """Returns the position of each fragment in [0, 1), in increasing order.
 
     The gap after a fragment is proportional to its size, so the links carry a constant load. The
-    order is a low-discrepancy sequence, which also spreads each range of experts over the round.
+    anchor has the last position that leaves the margin.
     """
-    indexed = sorted(enumerate(layout.fragments), key=lambda pair: pair[0] * GOLDEN_RATIO % 1)
-    fragments = [fragment for _, fragment in indexed]
-    last = min(
-        fragments,
-        key=lambda candidate: (bool(get_experts(candidate.module)), candidate.num_elements),
-    )
-    fragments.sort(key=lambda fragment: fragment is last)
-
-    positions = {}
     total_elements = max(1, layout.num_elements)
+    positions = {}
     offset = 0
-    for fragment in fragments:
+    for fragment in _interleaved(layout):
+        if fragment.id == anchor:
+            continue
+        ends_at = (offset + fragment.num_elements) / total_elements
+        if anchor not in positions and ends_at > 1 - margin:
+            positions[anchor] = offset / total_elements
+            offset += layout[anchor].num_elements
         positions[fragment.id] = offset / total_elements
         offset += fragment.num_elements
+    positions.setdefault(anchor, offset / total_elements)
     return positions
 
 
+def _interleaved(layout: Layout) -> list[Fragment]:
+    """Returns the fragments in a low-discrepancy order, which spreads each range of experts."""
+    indexed = sorted(enumerate(layout.fragments), key=lambda pair: pair[0] * GOLDEN_RATIO % 1)
+    return [fragment for _, fragment in indexed]
+
+
 def compute_margin(round_s: float, step_s: float) -> float:
-    """Returns the fraction at the end of a round in which the last delta is merged.
+    """Returns the fraction at the end of a round in which the anchor is merged.
 
     The result is 1 if the round is too short for streaming. All fragments are then sent at once.
 
     Args:
-        round_s: The duration of a round in which the trainer does not wait for other peers.
+        round_s: The expected duration of a round.
         step_s: The duration of a training step. A snapshot has to wait for the end of a step.
     """
     margin_s = max(MIN_MARGIN * round_s, step_s + LATENCY_S)
@@ -91,24 +106,26 @@ class FragmentStream:
     Attributes:
         positions: The position of each of these fragments, in increasing order.
         margin: See `compute_margin`.
+        anchor: The anchor, or None if the fragments are sent at once.
         lag: How much later than their positions they are sent, because a link was congested.
     """
 
     positions: dict[FragmentId, float]
     margin: float = 1.0
+    anchor: FragmentId | None = None
     lag: float = 0.0
 
     @classmethod
-    def begin(cls, positions: Mapping[FragmentId, float], margin: float) -> FragmentStream:
-        """Returns a stream whose positions are compressed into the time before the margin."""
-        return cls(
-            {fragment: position * (1 - margin) for fragment, position in positions.items()}, margin
-        )
-
-    @property
-    def is_staggered(self) -> bool:
-        """Whether the fragments are sent in turn instead of all at once."""
-        return self.margin < 1
+    def begin(
+        cls, layout: Layout, trained: Collection[FragmentId], margin: float
+    ) -> FragmentStream:
+        """Returns the stream of a new round. With a margin of 1, all fragments are due at once."""
+        if margin == 1 or not trained:
+            return cls(dict.fromkeys(trained, 0.0))
+        anchor = find_anchor(layout, trained)
+        positions = fragment_positions(layout, anchor, margin)
+        own = {fragment: at for fragment, at in positions.items() if fragment in trained}
+        return cls(own, margin, anchor)
 
     @property
     def next_due(self) -> float:
@@ -120,18 +137,18 @@ class FragmentStream:
         if self.positions:
             self.lag += max(0.0, progress - self.next_due)
 
-    def skip(self, in_flight: Collection[FragmentId], progress: float) -> None:
-        """Removes the fragments that are due soon and still have a delta in flight."""
+    def skip(self, fragments: Collection[FragmentId], progress: float) -> None:
+        """Removes those of the fragments that are due soon."""
         for fragment in self._due_at(progress + MIN_REMAINING_FRACTION):
-            if fragment in in_flight:
+            if fragment in fragments:
                 del self.positions[fragment]
 
-    def take(self, progress: float) -> list[FragmentId]:
-        """Removes and returns the fragments that are due at this progress."""
-        due_fragments = self._due_at(progress)
-        for fragment in due_fragments:
+    def take(self, progress: float, in_flight: Collection[FragmentId]) -> list[FragmentId]:
+        """Removes and returns the fragments that are due and have no delta in flight."""
+        fragments = [fragment for fragment in self._due_at(progress) if fragment not in in_flight]
+        for fragment in fragments:
             del self.positions[fragment]
-        return due_fragments
+        return fragments
 
     def _due_at(self, progress: float) -> list[FragmentId]:
         return [

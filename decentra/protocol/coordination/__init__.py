@@ -5,8 +5,9 @@ Start with `coordinator`.
 ## Asynchronous rounds
 
 Fragments are streamed (`peer/sending/streaming.py`). Each has a position in the round, and is
-copied just before it is sent. A peer starts its next round once the last fragment has been merged,
-which aligns the peers without a shared clock. Some runs and peers send all fragments at once, and
+copied just before it is sent. A peer starts its next round once one small fragment, the anchor, has
+been merged, which aligns the peers without a shared clock. In very short rounds, a fragment is sent
+as soon as its previous delta has been merged. Some runs and peers send all fragments at once, and
 final deltas are never streamed.
 
 The fastest trainers set the pace (`protocol/pacing.py`), and the service marks those below half of

@@ -32,7 +32,6 @@ from tests.support.in_process_swarm import (
 )
 
 STATISTICS = FragmentId("statistics/0")
-STEPS_PER_SNAPSHOT = 2  # one for the values that were sent, and one for deferred ones and the copy
 
 
 class Mixture(nn.Module):
@@ -96,7 +95,7 @@ async def test_a_shift_adds_to_a_load_that_the_trainer_has_yet_to_apply(tmp_path
 
 @pytest.mark.parametrize("updates_per_step", [1, 3])
 @in_event_loop
-async def test_a_trainer_that_gets_updates_in_every_step_still_gives_a_snapshot(
+async def test_a_trainer_that_has_updates_to_apply_gives_a_snapshot_after_the_same_step(
     updates_per_step: int, tmp_path: Path
 ) -> None:
     model = one_weight()
@@ -104,16 +103,14 @@ async def test_a_trainer_that_gets_updates_in_every_step_still_gives_a_snapshot(
         pair.put("shift", torch.tensor([5.0]))
         pair.put("load", torch.tensor([0.0]))
         reading = asyncio.create_task(snapshot_of(pair.proxy, DENSE))
-        for _ in range(STEPS_PER_SNAPSHOT):
-            for _ in range(updates_per_step):
-                pair.put("shift", torch.tensor([1.0]))
-            await pair.make_slow_step()
+        for _ in range(updates_per_step):
+            pair.put("shift", torch.tensor([1.0]))
+        await pair.make_slow_step()
 
         assert reading.done()
         snapshot = reading.result()
         await pair.settle()
-        num_updates = STEPS_PER_SNAPSHOT * updates_per_step
-        assert snapshot.live_N.item() == model.weight.item() == num_updates
+        assert snapshot.live_N.item() == model.weight.item() == updates_per_step
 
 
 @in_event_loop
