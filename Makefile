@@ -45,8 +45,8 @@ check: .venv/.dev ## check style, types, imports, dependencies and proto/; build
 docs: .venv/.dev ## write the generated documents
 	$(BIN)/python -m tests.documents.generate
 
-# Only the benchmark `round` needs torchft.
-REPORT_TORCHFT := $(if $(filter round,$(or $(ARGS),round)),.venv-torchft/.ready)
+# Only the benchmarks `round` and `round_20mbit` need torchft.
+REPORT_TORCHFT := $(if $(filter round%,$(or $(ARGS),round)),.venv-torchft/.ready)
 
 report: .venv/.locked $(REPORT_TORCHFT) ## measure the published results (takes hours); ARGS names some
 	$(BIN)/python -m tests.bench.report $(ARGS)

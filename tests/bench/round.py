@@ -1,7 +1,7 @@
 """Times a round of decentra, and of two other ways to average the same number of parameters.
 
     python -m tests.bench.round --json [--peers 4] [--params 10] [--experts 8]
-    python -m tests.bench.round --json --rate-mbit 50 --rtt-ms 50
+    python -m tests.bench.round --json --rate-mbit 20 --rtt-ms 40 --rounds 2
 
 Figures:
     decentra_s           The median time between two rounds of a sync run. Its host runs beside the
@@ -15,7 +15,8 @@ Figures:
     host_peak_bytes      The same for the host.
 
 Without a rate, everything runs on loopback. With one, each peer has its own network namespace and
-an access link of that rate in each direction.
+an access link of that rate in each direction, which carries all its traffic. The host and torchft's
+lighthouse have the same link.
 """
 
 import argparse
@@ -135,6 +136,11 @@ def make_lab(setup: Setup) -> WanLab:
     )
 
 
+def limit_links(launcher: Launcher, rate_mbit: float) -> None:
+    if isinstance(launcher.lab, WanLab):
+        launcher.lab.access_bytes_per_s = rate_mbit * 1e6 / 8
+
+
 def measure_decentra(setup: Setup, shape: dict[str, Any], codec: str) -> dict[str, Any]:
     """Times the rounds of a real host and real peers, which do no training in between.
 
@@ -154,6 +160,7 @@ def measure_decentra(setup: Setup, shape: dict[str, Any], codec: str) -> dict[st
     ]
     with make_launcher(setup) as launcher:
         run, _ = scratch_run(launcher.folder / "run", settings)
+        limit_links(launcher, 0.0)  # until the peers have downloaded the initial weights
         _, invite = launcher.start_host(run, "--verbose")
         manifest_path = str(run.root / "manifest.json")
         for name in setup.peer_names:
@@ -173,6 +180,8 @@ def watch_rounds(launcher: Launcher, setup: Setup) -> dict[str, Any]:
         for index, process in enumerate(launcher.processes):
             peak_bytes[index] = max(peak_bytes[index], anonymous_bytes(process.pid))
         full_rounds = [event for event in commits.read() if event["num_peers"] == setup.num_peers]
+        if full_rounds:
+            limit_links(launcher, setup.rate_mbit)
         times_s = [unix_time_s(event) for event in full_rounds[NUM_WARMUP_ROUNDS:]]
         if times_s and not num_rounds_at_start:
             num_rounds_at_start = len(times_s)
@@ -289,6 +298,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--experts", type=int, choices=[8, 16, 32, 64, 128], default=8)
     parser.add_argument("--rate-mbit", type=float, default=0.0)
     parser.add_argument("--rtt-ms", type=float, default=0.0)
+    parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     parser.add_argument("--codec", default="int4")
     parser.add_argument("--only", default="decentra,hivemind,torchft")
     return parser.parse_args()
@@ -303,7 +313,7 @@ def main() -> None:
     num_params = layout.num_elements
     setup = Setup(
         num_peers=2 if args.quick else args.peers,
-        num_rounds=1 if args.quick else NUM_ROUNDS,
+        num_rounds=1 if args.quick else args.rounds,
         rate_mbit=args.rate_mbit,
         rtt_ms=args.rtt_ms,
     )

@@ -25,6 +25,7 @@ QUICK_BENCHMARKS = (
     "invite",
     "leakage",
     "own_files",
+    "pace",
     "results",
     "round",
     "step",

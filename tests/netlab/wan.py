@@ -96,7 +96,7 @@ class WanLab(NetworkLab):
         link: The initial properties of every link.
         seed: Fixes the losses and the jitter.
         access_bytes_per_s: Limits what each host sends to all others together, and what it
-            receives from them. 0 is no limit.
+            receives from them. 0 is no limit. The attribute may be changed later.
         mtu_bytes: The largest packet. With larger ones the thread can forward more bytes.
     """
 
@@ -114,7 +114,7 @@ class WanLab(NetworkLab):
         super().__init__(hosts)
         self.links = dict.fromkeys(itertools.permutations(hosts, 2), link)
         self.traffic = {pair: Traffic() for pair in self.links}
-        self._access_bytes_per_s = access_bytes_per_s
+        self.access_bytes_per_s = access_bytes_per_s
         self._mtu_bytes = mtu_bytes
         self._tun_fds: dict[str, int] = {}
         self._forwarder: threading.Thread | None = None
@@ -222,9 +222,9 @@ class WanLab(NetworkLab):
             return None
 
         rates_bytes_per_s = {
-            f"uplink of {source}": self._access_bytes_per_s,
+            f"uplink of {source}": self.access_bytes_per_s,
             f"{source} to {target}": link.rate_bytes_per_s,
-            f"downlink of {target}": self._access_bytes_per_s,
+            f"downlink of {target}": self.access_bytes_per_s,
         }
         time_s = time.monotonic()
         for queue_name, rate_bytes_per_s in rates_bytes_per_s.items():
