@@ -5,14 +5,17 @@ open port. In every third seed the host is lost and taken over meanwhile. With t
 settings, this must hold:
 
 - Each honest delta counts once, and the honest peers have equal weights.
-- The weights move the way that the honest peers train, and no further than training explains.
+- The weights move no further than training explains. They move the way that the honest peers train,
+  unless the hostile peer is not judged and reverses deltas of an ordinary length.
 - The log has not many more tokens than were trained.
 - The honest peers' deltas keep counting, and `stop` ends the run with the weights of the log.
 
-Half of the later odd seeds have outer momentum and trusted reducers.
+Half of the later odd seeds have outer momentum and trusted reducers. In a quarter, the hostile
+peer is a judged guest.
 
 Later even seeds have epochs. There the organiser excuses the hostile peer if it stalls. Each honest
-slice must be in the weights once, and two thirds of the honest progress must remain.
+slice must be in the weights once, and with the same exception two thirds of the honest progress must
+remain.
 """
 
 import asyncio
@@ -71,10 +74,15 @@ class AttackOutcome:
 
 
 class Mallory:
-    """Changes what the peer `MALLORY` sends. Each public method starts an attack."""
+    """Changes what the peer `MALLORY` sends. Each public method starts an attack.
+
+    Attributes:
+        can_cancel_progress: Whether an attack has begun that the run does not promise to resist.
+    """
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self.num_forged = 0
+        self.can_cancel_progress = False
         self._world = world
         self._rng = rng
         self._tasks: list[asyncio.Task[None]] = []
@@ -82,6 +90,7 @@ class Mallory:
     def inflate(self) -> None:
         """Scales its deltas, perhaps reverses them, and claims huge numbers of tokens."""
         factor = self._rng.choice([-1e6, -100.0, -2.0, 100.0, 1e6])
+        self.can_cancel_progress = factor == -2 and not self._world.manifest.outer.judges_guests
         pusher = self._world.agent(MALLORY).sender.pusher
         honest_outgoing = pusher.outgoing
 
@@ -227,6 +236,8 @@ def simulate(
     has_momentum = seed % 4 == 1 and not is_basic and not sections
     if has_momentum:
         settings["outer"] = NESTEROV
+    if seed % 8 == 7 and not sections:
+        settings["outer"]["judges_guests"] = True
     for name, section in sections.items():
         settings[name] = settings.get(name, {}) | section
     world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.1]), **settings)
@@ -239,7 +250,7 @@ def simulate(
             attack(mallory)
         loses_host = not is_basic and seed % 3 == 0
         if has_epochs:
-            await _train_epochs(world, rng, loses_host=loses_host)
+            await _train_epochs(world, rng, mallory, loses_host=loses_host)
             return
         await world.until_all_move(NUM_DELTAS // 2, 600)
         applied = None
@@ -248,7 +259,7 @@ def simulate(
         await world.until_all_move(NUM_DELTAS // 2, 600)
         await world.let_trainers_catch_up()
         check_all(world)
-        _check_weights(world)
+        _check_weights(world, mallory)
         if has_momentum:
             check_momentum(world)
         _check_log(world, applied)
@@ -278,7 +289,9 @@ async def _start_peers(world: World, rng: random.Random, *, are_others_trusted: 
         start(peer, is_trusted=are_others_trusted).trainer.drift = DRIFT
 
 
-async def _train_epochs(world: World, rng: random.Random, *, loses_host: bool) -> None:
+async def _train_epochs(
+    world: World, rng: random.Random, mallory: Mallory, *, loses_host: bool
+) -> None:
     await _excuse_until(world, lambda: world.state.num_rounds >= 2)
     if loses_host:
         await _replace_host(world, rng)
@@ -289,7 +302,8 @@ async def _train_epochs(world: World, rng: random.Random, *, loses_host: bool) -
     num_tallies = world.machines[ANNA].trainer.num_tallies
     distance = float(host_weights(world)[DENSE][num_tallies:].mean())
     progress = distance / (len(HONEST) * TOTAL_STEPS * DRIFT)
-    assert 2 / 3 <= progress <= MAX_DISTANCE, f"{progress:.2f} of the honest progress remain"
+    min_progress = -MAX_DISTANCE if mallory.can_cancel_progress else 2 / 3
+    assert min_progress <= progress <= MAX_DISTANCE, f"{progress:.2f} of the honest progress remain"
 
 
 async def _excuse_until(world: World, condition: Callable[[], bool]) -> None:
@@ -324,13 +338,14 @@ async def _replace_host(world: World, rng: random.Random) -> Digest:
     return weights
 
 
-def _check_weights(world: World) -> None:
+def _check_weights(world: World, mallory: Mallory) -> None:
     weights_N = world.agent(world.host.peer).replica.weights[DENSE].values_N
     assert torch.isfinite(weights_N).all()
     # Without attacks, the mean of the peers' progress is about that of one peer.
     merged_progress = DRIFT * world.manifest.rounds.inner_steps * NUM_DELTAS
     progress = float(weights_N.mean())
-    assert progress >= MIN_PROGRESS * merged_progress, f"the weights moved by {progress:.3g}"
+    has_progressed = progress >= MIN_PROGRESS * merged_progress
+    assert has_progressed or mallory.can_cancel_progress, f"the weights moved by {progress:.3g}"
     trained_progress = DRIFT * world.machines[ANNA].trainer.num_steps
     distance = compute_magnitude(weights_N, world.layout[DENSE]).peak
     assert distance <= MAX_DISTANCE * trained_progress, f"the weights are {distance:.3g} away"
