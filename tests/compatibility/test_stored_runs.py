@@ -35,6 +35,7 @@ MAY_DIFFER = {
     *("needs", "who_learns_what"),  # tables of sentences
     *("bootstrap", "services", "addresses", "term", "position", "clock_offset_s"),  # of the process
     *("memory_bytes", "disk_bytes", "optimizer_disk_bytes"),  # estimates for this release's trainer
+    "host_cpu_s_per_round",  # an estimate for this release's host
 }
 
 each_format = pytest.mark.parametrize("run_format", RELEASES)
