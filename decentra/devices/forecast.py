@@ -373,6 +373,9 @@ def uplink_warning(manifest: Manifest) -> str:
     costs = round_costs(manifest)
     needed_s = costs.host_upload_s
     possible_s = max(costs.peer_limit_s, costs.host_cpu_s)
+    if manifest.is_pretraining:  # Fine-tuning does not know the length of its rows.
+        num_tokens = costs.num_peers * manifest.rounds.inner_steps * manifest.step_tokens
+        possible_s = max(possible_s, compute_s(manifest, num_tokens))
     notable_s = max(possible_s + NOTABLE_DELAY_S, possible_s * NOTABLE_SPEEDUP)
     # A few friends need no server for pretraining, and `show` names their bottleneck anyway.
     is_small = manifest.is_pretraining and costs.num_peers < CROWD_SIZE

@@ -40,7 +40,7 @@ def choose_codecs(
     named = given.get("codec", {}).get("name")
     if model is not None and not request.is_sync:
         costs = replace(costs, num_senders=request.rounds.max_senders or costs.num_peers)
-        steps_s = request.rounds.inner_steps * scaling.shortest_step_s(model, request)
+        steps_s = request.rounds.inner_steps * scaling.shortest_step_s(model, request, given)
         # Sparser packets save the host too little CPU time to be worth it.
         floor_s = max(steps_s, costs.host_cpu_s)
         costs = _with_pretraining_updates(request, costs, floor_s)

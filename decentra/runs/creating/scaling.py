@@ -117,12 +117,11 @@ def pretraining_settings(
     num_tokens = max(request.stop.tokens or model.default_tokens, min_tokens)
 
     step_tokens = _global_batch_tokens(model, num_tokens)
-    length = min(max(step_tokens // MIN_WINDOWS, MIN_LENGTH), model.max_length)
-    length = int(request.sft_arguments["max_length"] or length)
+    length = _sequence_length(model, request, step_tokens)
     gpu_tokens = 0.0 if request.is_sync else _gpu_step_tokens(model, request, costs)
     gpu_tokens = min(gpu_tokens, num_tokens / num_peers / MIN_RUN_STEPS)
     target_tokens = max(step_tokens / num_peers, MIN_PEER_TOKENS, gpu_tokens)
-    row_tokens = length * int(request.sft_arguments["gradient_accumulation_steps"])
+    row_tokens = _row_tokens(request, length)
     batch_size = min(math.ceil(target_tokens / row_tokens), MAX_BATCH_SIZE)
     batch_size = int(given.get("sft", {}).get("per_device_train_batch_size", batch_size))
 
@@ -142,11 +141,26 @@ def pretraining_settings(
     }
 
 
-def shortest_step_s(model: ModelScale, request: Manifest) -> float:
-    """Returns the time of a GPU's step with the smallest default batch, which short rounds get."""
+def shortest_step_s(model: ModelScale, request: Manifest, given: Settings) -> float:
+    """Returns the time of a GPU's step with the organiser's batch, or with the smallest default."""
     step_tokens = _global_batch_tokens(model, request.stop.tokens or model.default_tokens)
-    peer_flops = model.flops_per_token * step_tokens / expected_peers(request)
-    return max(GPU_MIN_STEP_S, peer_flops / GPU_FLOPS_PER_S)
+    row_tokens = _row_tokens(request, _sequence_length(model, request, step_tokens))
+    if batch_size := given.get("sft", {}).get("per_device_train_batch_size"):
+        peer_tokens = batch_size * row_tokens
+    else:
+        peer_tokens = max(row_tokens, step_tokens / expected_peers(request))
+    return float(max(GPU_MIN_STEP_S, model.flops_per_token * peer_tokens / GPU_FLOPS_PER_S))
+
+
+def _sequence_length(model: ModelScale, request: Manifest, step_tokens: int) -> int:
+    """Returns `sft.max_length` for a global batch of `step_tokens`."""
+    length = min(max(step_tokens // MIN_WINDOWS, MIN_LENGTH), model.max_length)
+    return int(request.sft_arguments["max_length"] or length)
+
+
+def _row_tokens(request: Manifest, length: int) -> int:
+    """Returns the tokens in a step for each row of the batch."""
+    return length * int(request.sft_arguments["gradient_accumulation_steps"])
 
 
 def _global_batch_tokens(model: ModelScale, num_tokens: int) -> int:

@@ -171,6 +171,15 @@ def test_a_home_host_gets_sparse_updates(num_peers: int) -> None:
     assert forecast.round_costs(home).cycle_s < forecast.round_costs(dense).cycle_s
 
 
+@pytest.mark.parametrize("key", ["per_device_train_batch_size", "gradient_accumulation_steps"])
+def test_links_that_keep_up_with_the_organisers_batch_get_the_densest_codecs(key: str) -> None:
+    assert planned(16, dataset=DATASET).has_sparse_updates
+    manifest = planned(16, dataset=DATASET, sft={key: 16384})
+    assert forecast_run(manifest).round_steps == pytest.approx(manifest.rounds.inner_steps)
+    assert (manifest.codec.name, manifest.codec.updates) == ("topk512", "int2")
+    assert forecast.uplink_warning(manifest) == ""
+
+
 def test_the_organisers_codecs_are_kept() -> None:
     codec = chosen(20, "10mbit", "1mbit", name="topk256", updates="int4").codec
     assert (codec.name, codec.updates) == ("topk256", "int4")
