@@ -68,6 +68,9 @@ def make_request(task: Task, default_mode: Mode, given: Settings) -> Request:
         ConfigError: If a setting is invalid, or does not apply in the run's mode.
     """
     mode: Mode = "sync" if given.get("mode", default_mode) == "sync" else "async"
+    if mode == "sync" and "stop" in given:  # Its budget cannot be unlimited.
+        stop = {key: value for key, value in given["stop"].items() if value is not None}
+        given = {**given, "stop": stop}
     preset = defaults.get_preset(task, mode, given)
     if task is Task.ADAPTER:
         preset = {**preset, "files": {ADAPTER: ()}}

@@ -403,7 +403,8 @@ def _adapter_lr(
     else:
         placement = request.merge()["placement"]
         num_owned = placement.get("experts_per_peer")
-        share = num_owned / weights.num_experts if num_owned else 1 / placement["num_shares"]
+        num_shares = placement.get("num_shares") or 1
+        share = num_owned / weights.num_experts if num_owned else 1 / num_shares
         trains_dense = DENSE in weights.modules.values()
         learning_rate = expert_adapter_lr(
             size.hidden_size, rank, share, trains_dense=trains_dense, is_sync=is_sync

@@ -230,3 +230,12 @@ def test_a_run_from_scratch_takes_the_config_that_transformers_wrote(tmp_path: P
     assert manifest.model.num_experts == 4
     with pytest.raises(ConfigError, match="did you mean 'hidden_size'"):
         scratch_run(tmp_path / "other", ["model.config.hiden_size=3"], config_file=config)
+
+
+def test_an_adapter_run_accepts_nulls_for_its_shares_and_rounds(tmp_path: Path) -> None:
+    base = str(save_mixture(tmp_path / "base"))
+    default = create_run(tmp_path / "run", base, dry_run=True)
+    settings = {"placement": {"num_shares": None}, "stop": {"rounds": None}}
+    manifest = create_run(tmp_path / "run", base, settings=settings, dry_run=True)
+    assert not manifest.placement.has_fixed_shares
+    assert (manifest.stop, manifest.inner_lr) == (default.stop, default.inner_lr)
