@@ -12,10 +12,9 @@ from decentra.config.manifest import MODE_DESCRIPTIONS
 from decentra.config.resolve import resolve
 from decentra.devices.feasibility import least_memory, training_s
 from decentra.devices.forecast import (
-    HOUR_S,
     NOTABLE_SPEEDUP,
-    busiest_round_costs,
     describe_crowd,
+    describe_hourly_traffic,
     describe_round_traffic,
     describe_traffic,
     describe_writes,
@@ -363,11 +362,9 @@ def _describe_host_disk(manifest: Manifest, forecast: Mapping[str, float]) -> st
 
 def _describe_traffic(manifest: Manifest, forecast: Mapping[str, float]) -> str:
     text = describe_round_traffic(manifest)
-    most = busiest_round_costs(manifest)
     if "total_up_bytes" in forecast:
         total = describe_traffic(forecast["total_up_bytes"], forecast["total_down_bytes"])
         text += f"; {total} in total, with the higher-precision last round"
-    elif most.min_interval_s:
-        hour_bytes = most.delta_bytes * HOUR_S / most.cycle_s
-        text += f"; up to {format_bytes(hour_bytes)} up per hour on the planned links"
+    elif manifest.rounds.min_interval_s:
+        text += f"; {describe_hourly_traffic(manifest)}"
     return f"{text}; a peer with an open port also forwards updates to other peers"

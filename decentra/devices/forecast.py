@@ -161,6 +161,15 @@ def describe_round_traffic(manifest: Manifest) -> str:
     return f"{text}, or {format_bytes(usual.delta_bytes)} up with {' and '.join(conditions)}"
 
 
+def describe_hourly_traffic(manifest: Manifest, round_s: float | None = None) -> str:
+    """Returns the most traffic that a peer has in an hour, by default on the planned links."""
+    most = busiest_round_costs(manifest)
+    num_rounds = HOUR_S / (round_s or most.cycle_s / most.rounds_per_cycle)
+    up_bytes = most.delta_bytes * num_rounds / most.rounds_per_cycle
+    pace = "at the current pace" if round_s else "on the planned links"
+    return f"at most {describe_traffic(up_bytes, most.update_bytes * num_rounds)} per hour {pace}"
+
+
 def describe_crowd(manifest: Manifest) -> str:
     """Returns the fewest trainers with whom a run sends its sparser deltas."""
     trainers = "members" if manifest.outer.judges_guests else "peers"

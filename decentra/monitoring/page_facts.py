@@ -3,8 +3,7 @@
 from decentra.config import Manifest, RunKind
 from decentra.devices.feasibility import least_memory
 from decentra.devices.forecast import (
-    HOUR_S,
-    busiest_round_costs,
+    describe_hourly_traffic,
     describe_round_traffic,
     describe_traffic,
     forecast_resources,
@@ -88,19 +87,12 @@ def describe_needs(manifest: Manifest, state: RunState, time_left_s: float | Non
 def _describe_traffic(manifest: Manifest, state: RunState, time_left_s: float | None) -> str:
     """Returns a peer's traffic per round and per hour. Some runs only know their pace later."""
     forecast = forecast_resources(manifest)
-    most = busiest_round_costs(manifest)
-
-    def describe_hour(round_s: float) -> str:
-        num_rounds = HOUR_S / round_s
-        up_bytes = most.delta_bytes * num_rounds / most.rounds_per_cycle
-        return f"at most {describe_traffic(up_bytes, most.update_bytes * num_rounds)} per hour"
-
     parts = [describe_round_traffic(manifest)]
     num_rounds_left = state.estimate_rounds_left()
     if time_left_s and num_rounds_left:
-        parts.append(f"{describe_hour(time_left_s / num_rounds_left)} at the current pace")
-    elif most.min_interval_s:
-        parts.append(describe_hour(most.min_interval_s / most.rounds_per_cycle))
+        parts.append(describe_hourly_traffic(manifest, time_left_s / num_rounds_left))
+    elif manifest.rounds.min_interval_s:
+        parts.append(describe_hourly_traffic(manifest))
     else:
         parts.append("the traffic per hour depends on how fast the peers train")
     if "total_up_bytes" in forecast:

@@ -26,7 +26,7 @@ lazy from transformers import PreTrainedModel
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS
 from decentra.devices.footprint import Precision, Workload, peer_memory
-from decentra.devices.forecast import describe_writes, forecast_resources
+from decentra.devices.forecast import describe_hourly_traffic, describe_writes, forecast_resources
 from decentra.devices.inference_plan import plan_inference
 from decentra.devices.plan import DevicePlan, PlanRequest, compiles_by_default
 from decentra.devices.survey import plan_job, plan_local_device, read_machine
@@ -144,11 +144,12 @@ def print_plan(manifest: Manifest, plan: DevicePlan, *, is_peer: bool) -> None:
     if not is_peer:
         return
     required = forecast_resources(manifest, plan.workload)
+    hourly = f", or {describe_hourly_traffic(manifest)}" if manifest.rounds.min_interval_s else ""
     print(
         f"this peer stores up to {format_bytes(required['disk_bytes'])} on disk; a round sends up "
         f"to {format_bytes(required['up_bytes_per_round'])} and receives "
-        f"{format_bytes(required['down_bytes_per_round'])}; with an open port it also forwards "
-        "updates to other peers",
+        f"{format_bytes(required['down_bytes_per_round'])}{hourly}; with an open port it also "
+        "forwards updates to other peers",
         f"this peer writes {describe_writes(manifest, required['written_bytes_per_round'])} to "
         "disk",
         sep="\n",

@@ -17,6 +17,7 @@ from decentra.config.sections import MAX_SENDERS
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.outer.encoding import get_delta_codec
 from decentra.devices import forecast
+from decentra.devices.plan import PlanRequest, plan_device
 from decentra.devices.run_forecast import forecast_run
 from decentra.ids import FragmentId, PeerId
 from decentra.models.hf.meta_model import build_meta_model
@@ -33,10 +34,12 @@ from decentra.runs.creating.initial_weights import full_weights
 from decentra.runs.creating.planning import make_request, plan_run
 from decentra.runs.creating.recipe import Sharing, create_run
 from decentra.runs.creating.scaling import ModelScale
+from decentra.runs.loading import print_plan
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.transport.limits import MAX_FRAME_BYTES
 from decentra.runtime.units import format_bytes
 from tests.support.digests import fake_digest
+from tests.support.optimizer_counts import GAMING_PC
 from tests.support.pretraining import describe_run
 from tests.support.public_data import listed_dataset
 
@@ -141,6 +144,16 @@ def test_the_stated_traffic_covers_few_members_and_adopted_experts(num_experts: 
     assert "With fewer than 8 members" in rows["plan"]
     fallback = forecast_run(manifest, forecast.round_costs(manifest).with_few_members())
     assert round(fallback.round_steps) <= 100
+
+
+def test_the_hourly_traffic_is_stated_in_both_directions_and_fits_the_links(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    manifest = planned(4)  # The host's uplink of 4.5 GB per hour is shared by four peers.
+    print_plan(manifest, plan_device(GAMING_PC, manifest, PlanRequest()), is_peer=True)
+    page = dict(describe_needs(manifest, new_run_state(resolve(manifest)), None))["Traffic"]
+    for text in (describe_requirements(manifest)["traffic"], page, capsys.readouterr().err):
+        assert "1.1 GB up and 1.1 GB down per hour" in text
 
 
 def test_a_run_that_shrinks_returns_to_the_densest_deltas(tmp_path: Path) -> None:
