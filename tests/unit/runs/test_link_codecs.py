@@ -39,7 +39,7 @@ from decentra.runs.run_dir import RunDir
 from decentra.runtime.transport.limits import MAX_FRAME_BYTES
 from decentra.runtime.units import format_bytes
 from tests.support.digests import fake_digest
-from tests.support.optimizer_counts import GAMING_PC
+from tests.support.operation_counts import GAMING_PC
 from tests.support.pretraining import describe_run
 from tests.support.public_data import listed_dataset
 
@@ -153,7 +153,7 @@ def test_the_hourly_traffic_is_stated_in_both_directions_and_fits_the_links(
     print_plan(manifest, plan_device(GAMING_PC, manifest, PlanRequest()), is_peer=True)
     page = dict(describe_needs(manifest, new_run_state(resolve(manifest)), None))["Traffic"]
     for text in (describe_requirements(manifest)["traffic"], page, capsys.readouterr().err):
-        assert "1.1 GB up and 1.1 GB down per hour" in text
+        assert "1.12 GB up and 1.12 GB down per hour" in text
 
 
 def test_a_run_that_shrinks_returns_to_the_densest_deltas(tmp_path: Path) -> None:
@@ -186,8 +186,8 @@ def test_a_home_host_gets_sparse_updates(num_peers: int) -> None:
 
 @pytest.mark.parametrize("key", ["per_device_train_batch_size", "gradient_accumulation_steps"])
 def test_links_that_keep_up_with_the_organisers_batch_get_the_densest_codecs(key: str) -> None:
-    assert planned(16, dataset=DATASET).has_sparse_updates
-    manifest = planned(16, dataset=DATASET, sft={key: 16384})
+    assert planned(16, "100mbit", dataset=DATASET).has_sparse_updates
+    manifest = planned(16, "100mbit", dataset=DATASET, sft={key: 1024, "max_length": 1024})
     assert forecast_run(manifest).round_steps == pytest.approx(manifest.rounds.inner_steps)
     assert (manifest.codec.name, manifest.codec.updates) == ("topk512", "int2")
     assert forecast.uplink_warning(manifest) == ""
@@ -215,7 +215,8 @@ def test_senders_are_limited_by_the_hosts_cpu_and_download() -> None:
         return resolve(planned(4, rounds=rounds)).pacing.sample_size
 
     assert num_senders(host_up="10mbit") < num_senders(host_up="1gbit")
-    assert num_senders(up="1gbit", host_up="10gbit") < num_senders(host_up="10gbit")
+    slow_cpu = {"host_up": "10gbit", "host_cores": 1}
+    assert num_senders(up="1gbit", **slow_cpu) < num_senders(**slow_cpu)
     assert num_senders(max_senders=5) == 5
 
 
