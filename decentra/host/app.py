@@ -57,7 +57,7 @@ from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import with_folder
 from decentra.runs.outer_optimizer import load_outer_optimizer
 from decentra.runs.peer_state import CREDENTIALS_FILE
-from decentra.runs.run_dir import INVITE_FILE, RunDir, ServicePort, check_initial_checkpoint
+from decentra.runs.run_dir import RunDir, ServicePort, check_initial_checkpoint
 from decentra.runtime import interrupts
 from decentra.runtime.event_loop import (
     StopRequest,
@@ -308,14 +308,13 @@ async def _open_to_peers(
     page_host = options.page_listen_host
     if page_host in ("0.0.0.0", "::"):
         page_host = endpoint.hosts[-1]  # The page's port is not forwarded.
-    folder = Folder(run.host)
     pages = serve_host_page(
         manifest,
         running.service,
         running.evaluations,
-        folder,
+        Folder(run.host),
         get_offer=get_offer,
-        get_host_invite=lambda: (folder.read(INVITE_FILE) or b"").decode().partition("\n")[0],
+        get_host_invite=run.host_guest_invite,
         listen_host=options.page_listen_host,
         public_host=page_host,
         port=options.page_port,

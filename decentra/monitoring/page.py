@@ -3,7 +3,7 @@
 Every URL path must begin with a secret. Otherwise the server responds with 404. There are two
 secrets: one that may be posted in public, and one for the organiser. The organiser's page adds the
 warnings and each peer's details. To a browser on the host's machine, it also shows the host's
-invite, which may be a personal one.
+invite, but only one that makes guests: behind a proxy, every browser seems to be on that machine.
 
 Browsers poll cached responses, so the work to build them does not grow with the number of visitors.
 """

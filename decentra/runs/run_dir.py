@@ -228,6 +228,14 @@ class RunDir:
         except Refused:
             return None
 
+    def host_guest_invite(self) -> str:
+        """Returns the first invite that the host has last printed if it makes guests, or ""."""
+        saved = self._saved_invites()
+        token = self.host_token()
+        if not saved or (token and token.rights.level is TrustLevel.MEMBER):
+            return ""
+        return saved[0].encode()
+
     def make_invite(
         self, token: Token | None, *, bootstrap: Sequence[str], services: Sequence[str]
     ) -> Invite:

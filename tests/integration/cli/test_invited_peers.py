@@ -1,9 +1,11 @@
 """`decentra invite` and `decentra host` with a real host: who is awaited, and who may read."""
 
+import json
 import re
 import shlex
 from pathlib import Path
 from urllib.parse import urlsplit
+from urllib.request import urlopen
 
 import psutil
 import pytest
@@ -21,6 +23,11 @@ def start_host(cluster: LocalCluster, run: RunDir, *options: str) -> tuple[Comma
     arguments = ["host", str(run.root), *loopback_options(), "--json", *options]
     host = cluster.command(f"host-{len(cluster.commands)}", *arguments).start()
     return host, cluster.invite_of(host)
+
+
+def invite_on_organisers_page(host: Command) -> str:
+    with urlopen(host.last_json()["organiser_page"] + "invite", timeout=60) as response:
+        return str(json.load(response)["invite"])
 
 
 def start_storage(cluster: LocalCluster, run: RunDir, invite: str, name: str) -> None:
@@ -49,7 +56,7 @@ def test_a_sync_run_waits_for_invitees_whether_or_not_its_host_is_running(tmp_pa
         assert "cleo" in host.last_json()["waits_for"]
         cluster.wait_for("cleo", lambda: "cleo (not joined yet)" in waits_for())
         cluster.wait_for("the expiry", lambda: "dora" not in waits_for())
-        assert not list(run.invitees.iterdir())
+        assert list(run.invitees.iterdir()) == [run.members_note]
 
 
 def test_a_spent_invite_works_only_on_the_machine_that_spent_it(
@@ -58,6 +65,7 @@ def test_a_spent_invite_works_only_on_the_machine_that_spent_it(
     with LocalCluster(tmp_path) as cluster:
         run = cluster.init()
         host, invite = start_host(cluster, run)
+        assert not invite_on_organisers_page(host)
         start_storage(cluster, run, invite, "anna")
         for command in (["status"], ["history"], ["show"], ["pull", tmp_path / "stolen"]):
             decentra(command[0], invite, *command[1:]).refused(REFUSED, "used up", "observer")
@@ -83,7 +91,8 @@ def test_a_spent_invite_works_only_on_the_machine_that_spent_it(
 def test_an_open_run_prints_an_invite_for_everyone(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
         run = cluster.init("admission.mode=open")
-        _, invite = start_host(cluster, run)
+        host, invite = start_host(cluster, run)
+        assert invite_on_organisers_page(host) == invite
         for name in ("anna", "ben"):
             start_storage(cluster, run, invite, name)
         assert cluster.run("invite", run.root)["invite"] == invite

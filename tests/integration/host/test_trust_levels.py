@@ -238,8 +238,18 @@ def test_the_page_shows_only_an_invite_for_guests(tmp_path):
     assert get_token(parse_invite(on_page())).rights.level is GUEST
 
 
+@pytest.mark.parametrize("run_format", [15, 16])
+def test_the_organisers_page_has_no_invite_for_members(tmp_path, run_format):
+    run = public_run(tmp_path, format=run_format)
+    for invitees in ({}, {"names": ("anna",)}, {"uses": 20, "is_trusted": True}):
+        host_invite(run, **invitees)
+        assert not run.host_guest_invite()
+    assert host_invite(run, uses=20).encode() == run.host_guest_invite()
+
+
 def test_the_folder_of_an_open_run_makes_a_guest(tmp_path):
     run = public_run(tmp_path, **OPEN)
+    assert not parse_invite(run.host_guest_invite()).token
     host_invite(run, names=("anna",))
     assert get_token(run.invite()).rights.level is GUEST
     assert get_token(run.invite("anna")).rights.level is MEMBER
