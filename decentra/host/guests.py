@@ -101,7 +101,14 @@ def level_warnings(
         return [_describe_risk(manifest, state)] if is_risky else []
     warnings = [_describe_existing_guest(token, state) for token in tokens]
     guests = _unjudged_guests(run, state)
-    if guests and any(_makes_member(token, state) for token in tokens):
+    makes_members = any(_makes_member(token, state) for token in tokens)
+    awaits_member = _is_judging(run, state) and not state.trainers_at(TrustLevel.MEMBER)
+    if makes_members and awaits_member and run.host_guest_invite():
+        warnings.append(
+            "the host's invite makes guests, so no round completes until a member joins. To make "
+            "a guest whom you know a member: decentra promote RUN_DIR NAME"
+        )
+    if makes_members and guests:
         warnings.append(
             "once a member joins, rounds need a member, and the work of these guests is checked "
             f"against the members': {format_truncated_list(guests, MAX_LISTED_GUESTS)}. To make "
@@ -115,7 +122,8 @@ def _describe_risk(manifest: Manifest, state: RunState) -> str:
     if manifest.is_sync:
         return f"{risk}. A sync run cannot check their work."
     if manifest.dataset is None or manifest.allow_own_data:
-        return f"{risk}. Their work cannot be checked, because peers train on their own data."
+        check = "is checked unreliably" if manifest.outer.judges_guests else "cannot be checked"
+        return f"{risk}. Their work {check}, because peers train on their own data."
     if not manifest.outer.judges_guests:
         return f"{risk}. This run was created without a check of their work (outer.judges_guests)."
     return (

@@ -157,9 +157,20 @@ def test_an_invited_member_who_never_joins_halts_nobody(tmp_path, run_format):
 @pytest.mark.slow
 def test_no_guest_is_merged_unchecked_if_members_were_invited_first(tmp_path):
     run = public_run(tmp_path)
-    invite(run, "anna,ben")
+    assert "no round completes" not in invite(run, "anna,ben")["warning"]
     assert invite(run, "--uses", "5")["level"] == "guest"
     assert on_host(run, read_notes).judges_guests
+
+
+@pytest.mark.parametrize(("run_format", "uses"), [(15, 5), (16, 20)])
+@pytest.mark.slow
+def test_the_organiser_learns_that_guests_wait_for_an_invited_member(tmp_path, run_format, uses):
+    run = public_run(tmp_path, format=run_format)
+    host_invite(run, uses=uses)
+    danas = invite(run, "dana")
+    assert "no round completes until a member joins" in danas["warning"]
+    join(run, danas["invite"], "dana")
+    assert "no round completes" not in invite(run, "emil")["warning"]
 
 
 @pytest.mark.parametrize("run_format", [15, 16])
@@ -255,12 +266,19 @@ def test_the_folder_of_an_open_run_makes_a_guest(tmp_path):
     assert get_token(run.invite("anna")).rights.level is MEMBER
 
 
-def test_guests_on_their_own_data_come_with_a_warning(tmp_path):
-    run = public_run(tmp_path, dataset=None, outer=OuterSpec())
+@pytest.mark.parametrize(
+    ("changes", "check"),
+    [
+        ({"dataset": None, "outer": OuterSpec()}, "cannot be checked"),
+        ({"allow_own_data": True, "format": 15}, "checked unreliably"),
+    ],
+)
+def test_guests_on_their_own_data_come_with_a_warning(tmp_path, changes, check):
+    run = public_run(tmp_path, **changes)
     invite(run, "anna,ben")
     warning = invite(run, "--uses", "5")["warning"]
     assert "can damage the model" in warning
-    assert "own data" in warning
+    assert f"{check}, because peers train on their own data" in warning
 
 
 @pytest.mark.slow
