@@ -2,9 +2,9 @@
 # Runs ten peers of the same run on a Slurm cluster, with one GPU each. Usage:
 #   sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER [OPTIONS OF join]
 # INVITE_FILE contains either one named invite for each task, or one invite for ten peers, which
-# 'decentra invite RUN --uses 10' creates. Each task has its own state directory in DECENTRA_STATE;
-# choose another folder for each run. Five minutes before its time limit, the job leaves the run and
-# requeues itself.
+# 'decentra invite RUN --uses 10 --members' creates. Each task has its own state directory in
+# DECENTRA_STATE; choose another folder for each run. Five minutes before its time limit, the job
+# leaves the run and requeues itself.
 #SBATCH --job-name=decentra
 #SBATCH --ntasks=10
 #SBATCH --gpus-per-task=1
