@@ -20,10 +20,11 @@ from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.log import TrustLevel
 from decentra.protocol.modes import new_run_state
 from decentra.runs.reading.host_log import read_run_state
-from decentra.runs.run_dir import MANIFEST_FILE
+from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from tests.support.guest_runs import PUBLIC_RUN
 from tests.support.hosting import hosted, new_run, run_scenario
 from tests.support.in_process import decentra
+from tests.support.public_data import numbered_text, serve_files, write_parquet
 
 MEMBER, GUEST = TrustLevel.MEMBER, TrustLevel.GUEST
 OPEN = {"admission": AdmissionSpec(mode="open")}
@@ -279,6 +280,23 @@ def test_guests_on_their_own_data_come_with_a_warning(tmp_path, changes, check):
     warning = invite(run, "--uses", "5")["warning"]
     assert "can damage the model" in warning
     assert f"{check}, because peers train on their own data" in warning
+
+
+@pytest.mark.slow
+def test_a_run_that_allows_own_data_judges_nobody_by_default(tmp_path):
+    write_parquet(tmp_path / "data", [{"text": numbered_text(number)} for number in range(100)])
+
+    def judges_guests(name, *options):
+        result = decentra("init", tmp_path / name, *options)
+        assert result.code == 0, result.err
+        return RunDir(tmp_path / name).manifest().outer.judges_guests
+
+    with serve_files(tmp_path / "data") as server:
+        public = ("--dataset", server.url, "--set", "model.config.num_hidden_layers=1")
+        own_data = ("--set", "allow_own_data=true")
+        assert judges_guests("public", *public)
+        assert not judges_guests("mixed", *public, *own_data)
+        assert not judges_guests("copied", "--from", tmp_path / "public/run.toml", *own_data)
 
 
 @pytest.mark.slow
