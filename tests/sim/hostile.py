@@ -14,7 +14,7 @@ Half of the later odd seeds have outer momentum and trusted reducers. In a quart
 peer is a judged guest.
 
 Later even seeds have epochs. There the organiser excuses the hostile peer if it stalls. Each honest
-slice must be in the weights once, and with the same exception two thirds of the honest progress must
+slice must be in the weights once. With the same exception, two thirds of the honest progress must
 remain.
 """
 
