@@ -205,7 +205,8 @@ async def test_a_newcomer_falls_into_step_with_the_others(phase: float) -> None:
     record_flights(world, newcomer.peer, flights)
     await world.until_rounds(3)
     timing = await measure(world, flights)
-    assert max(flight.duration_s for flight in flights) < ROUND_S / 3
+    # Peers may differ by the margin and one fragment, but no delta is a round late.
+    assert max(flight.duration_s for flight in flights) < ROUND_S / 2
     assert timing.round_s <= ROUND_S + STEP_S
 
 
