@@ -3,8 +3,8 @@
     python -m tests.bench.report [NAME ...]     (make report ARGS="NAME ...")
 
 The benchmarks run one after the other, for a few hours in all. Each uses one core, except for
-`round`, which times several processes. It and `step` need an idle machine. A result is stored in
-`docs/benchmarks`, with its commit, the defaults, the machine and its load.
+those that time several processes. `round`, `pace` and `step` need an idle machine. A result is
+stored in `docs/benchmarks`, with its commit, the defaults, the machine and its load.
 
 Without names, it skips the benchmarks that have a result for the present code. Finished training
 runs are cached by commit in `.report`, so the same command resumes after an interruption.
@@ -68,6 +68,12 @@ BENCHMARKS = {
     "step.gpu": Benchmark("step --only gpu", None, is_resumable=False),
     "aggregation": Benchmark("aggregation", "fast host", is_resumable=False),
     "round": Benchmark("round", "sync pretraining", is_resumable=False),
+    "round_20mbit": Benchmark(
+        "round --rate-mbit 20 --rtt-ms 40 --codec int2 --rounds 2",
+        "sync pretraining",
+        is_resumable=False,
+    ),
+    "pace": Benchmark("pace --only home,fibre", "pretraining", is_resumable=False),
 }
 PRODUCT_FILES = "decentra/*.py"  # git's asterisk also matches folders
 LOAD_SAMPLE_S = 5.0
