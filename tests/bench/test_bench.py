@@ -24,6 +24,7 @@ QUICK_BENCHMARKS = (
     "flower",
     "invite",
     "leakage",
+    "links",
     "own_files",
     "pace",
     "results",
