@@ -1,6 +1,6 @@
 """Trains the small MoE once, with decentra's rounds or with a rival's.
 
-All methods share the model, the initial weights, the rows, and the step of `tests.bench.native`.
+All methods share the model, the initial weights, the rows, and the step of `tests.bench.small_moe`.
 decentra's settings come from `decentra init`, and its rounds are those of `decentra simulate`. The
 rivals' rounds are in `_train_rival`, and use decentra's codecs. Losses are those that `decentra
 simulate` computes for held-out files, in nats per byte.
@@ -37,8 +37,8 @@ from decentra.simulation.swarm import UPDATE_DELAY, Learner, SimulatedSwarm, Wei
 from decentra.train.rows.order import shuffled_rows
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import stored
-from tests.bench.native.step import ExpertSettings, NativeModel, NativeTrainer
 from tests.bench.pretraining_trial import OPTIONS, Result
+from tests.bench.small_moe import ExpertSettings, SmallMoe, SmallTrainer
 from tests.support.corpus import Text, small_model, write_texts
 
 MODEL = f"{small_model(16)} --num-experts 16 --host-upload 1gbit --set admission.mode=open"
@@ -143,7 +143,7 @@ class Bench:
         rows = {name: self._run.prepare_rows([file], {}).train for name, file in files.items()}
         module = recipe.make_shared_trainer(self._run, rows, OPTIONS).model
         layout = run_dir.layout(self._manifest)
-        self._model = NativeModel(module, layout, LENGTH, uses_bf16=cpu_has_bf16())
+        self._model = SmallMoe(module, layout, torch.bfloat16 if cpu_has_bf16() else torch.float32)
         self._initial_weights = arms.read_initial_weights(run_dir, self._manifest)
 
     @property
@@ -195,7 +195,7 @@ class Bench:
         if arm.num_peers == 1:
             for number in range(arm.num_steps):
                 trainers[0].step(number)
-            return {"loss": self._loss_of(model.views, arm)}
+            return {"loss": self._loss_of(model.split(model.weights_N), arm)}
 
         def compress(values_N: Tensor, codec: str) -> tuple[Tensor, int]:
             packet = encode_packet(model.whole, values_N, codec)
@@ -247,12 +247,12 @@ class Bench:
 
     def _make_trainers(
         self, arm: Arm, manifest: Manifest, changes: Mapping[str, Any]
-    ) -> dict[str, NativeTrainer]:
+    ) -> dict[str, SmallTrainer]:
         arguments = dict(manifest.sft or {}) | dict(changes)
         experts = ExpertSettings(arm.expert_lr, arm.expert_momentum, arm.expert_steps)
         shape = (arm.num_steps, arm.batch_size, LENGTH)
         return {
-            name: NativeTrainer(self._model, tokens.view(shape), arguments, manifest.inner, experts)
+            name: SmallTrainer(self._model, tokens.view(shape), arguments, manifest.inner, experts)
             for name, tokens in self._read_tokens(arm).items()
         }
 

@@ -1,22 +1,21 @@
 """Tests that the benchmark `links` trains as the product does, and that its figures are fair."""
 
 import json
-import shutil
 from itertools import islice
 from pathlib import Path
 
 import pytest
 import torch
+from torch.nn.utils import get_total_norm
 
 from decentra.deltas.fragments.flatten import flatten
-from decentra.runtime.devices import cpu_has_bf16
 from decentra.simulation import recipe
 from decentra.train.rows.order import shuffled_rows
 from tests.bench import links
 from tests.bench.links_search import parse_arm
 from tests.bench.links_trial import LENGTH, TUNING_SEED, Arm, create_run
-from tests.bench.native.step import NativeModel, NativeTrainer
 from tests.bench.pretraining_trial import OPTIONS
+from tests.bench.small_moe import SmallMoe, SmallTrainer
 from tests.support.chats import write_jsonl
 
 NUM_STEPS = 4
@@ -24,10 +23,10 @@ BATCH_SIZE = 4
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("g++") is None, reason="g++ is not installed")
-def test_native_steps_change_each_tensor_as_a_peers_steps_do(
+def test_its_steps_change_each_tensor_as_a_peers_steps_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(torch, "compile", lambda function, **_: function)  # saves a minute
     monkeypatch.setattr("decentra.models.muon.iteration_dtype", lambda device: torch.float32)
     arm = Arm(num_peers=1, inner_steps=NUM_STEPS, num_steps=NUM_STEPS, init="--sft warmup_steps=2")
     run_dir = create_run(tmp_path / "run", arm)
@@ -42,27 +41,29 @@ def test_native_steps_change_each_tensor_as_a_peers_steps_do(
         losses = [learner.step(number) for number in range(NUM_STEPS)]
 
     layout = experiment.model.layout
-    model = NativeModel(trainer.model, layout, LENGTH, uses_bf16=False)
+    model = SmallMoe(trainer.model, layout, torch.float32)
     expected_N = flatten(dict(trainer.model.named_parameters()), model.whole)
     model.load(experiment.initial_weights)
     initial_N = model.weights_N.clone()
     stream = islice(shuffled_rows(rows["peer"], 0, first_row=0), NUM_STEPS * BATCH_SIZE)
     tokens = torch.tensor([row["input_ids"] for row in stream], dtype=torch.uint8)
     tokens = tokens.view(NUM_STEPS, BATCH_SIZE, LENGTH)
-    native = NativeTrainer(model, tokens, experiment.manifest.sft, experiment.manifest.inner)
-    assert list(map(native.step, range(NUM_STEPS))) == pytest.approx(losses, rel=1e-5)
+    small = SmallTrainer(model, tokens, experiment.manifest.sft, experiment.manifest.inner)
+    assert list(map(small.step, range(NUM_STEPS))) == pytest.approx(losses, rel=1e-5)
     for slot in model.whole.slots:
         span = slice(slot.offset, slot.offset + slot.size)
         error = (model.weights_N[span] - expected_N[span]).norm()
         assert error < 1e-3 * (expected_N[span] - initial_N[span]).norm(), slot.name
 
     # Muon amplifies rounding errors in a gradient of low rank, so bf16 is compared before it.
-    if cpu_has_bf16():
-        rounded = NativeModel(trainer.model, layout, LENGTH, uses_bf16=True)
-        rounded.load(model.views)
-        loss = model.backpropagate(tokens[0])
-        assert rounded.backpropagate(tokens[0]) == pytest.approx(loss, rel=1e-3)
-        assert 0 < (rounded.gradient_N - model.gradient_N).norm() < 0.05 * model.gradient_N.norm()
+    rounded = SmallMoe(trainer.model, layout, torch.bfloat16)
+    rounded.weights_N.copy_(model.weights_N)
+    (loss, exact), (rounded_loss, gradients) = (
+        each.backpropagate(tokens[0]) for each in (model, rounded)
+    )
+    assert rounded_loss == pytest.approx(loss, rel=1e-3)
+    errors = [gradients[kind] - exact[kind] for kind in exact]
+    assert 0 < get_total_norm(errors) < 0.05 * get_total_norm(exact.values())
 
 
 @pytest.mark.parametrize(("loss", "speedup"), [(2.5, 1), (2.0, 1), (1.5, 2), (1.0, 4), (0.5, 4)])
