@@ -58,6 +58,8 @@ class Feature(Enum):
     LOGGED_COSINE = "record of the members' cosine"
     # Earlier, single-use and trusted invites made members, and all others made guests.
     TRUST_LEVELS = "trust levels in its invites"
+    # Earlier, a run with error decay discarded the compression error of a quantized update.
+    DENSE_RESIDUALS = "error feedback for quantized updates"
 
 
 # Each supported format, with the features that it adds to those of the formats before it.
@@ -88,6 +90,7 @@ FORMATS: Mapping[int, tuple[Feature, ...]] = {
         Feature.FULL_ROUNDS,
         Feature.LOGGED_COSINE,
         Feature.TRUST_LEVELS,
+        Feature.DENSE_RESIDUALS,
     ),
 }
 SUPPORTED_FORMATS = tuple(FORMATS)

@@ -135,8 +135,11 @@ def _codecs(manifest: Manifest) -> CodecRules:
     codec = manifest.codec
     is_sync = manifest.is_sync
     # With error decay, trainers send the values again that a sparse update has dropped. Outer
-    # momentum would count those twice, so such a run has residuals all the same.
-    would_count_twice = manifest.has_sparse_updates and _hands_over_momentum(manifest)
+    # momentum would count those twice, so such a run has residuals all the same. With quantized
+    # updates, residuals lower its loss by about 1 %.
+    carries_residuals = _hands_over_momentum(manifest) and (
+        manifest.has_sparse_updates or manifest.has(Feature.DENSE_RESIDUALS)
+    )
     return CodecRules(
         deltas=manifest.codec_name,
         expert_deltas=codec.experts or manifest.codec_name,
@@ -145,7 +148,7 @@ def _codecs(manifest: Manifest) -> CodecRules:
         updates=codec.updates,
         min_trainers=codec.min_trainers,
         error_decay=codec.error_decay,
-        has_residuals=not codec.error_decay or would_count_twice,
+        has_residuals=not codec.error_decay or carries_residuals,
         # A sync round needs a delta from every participant, and weighs it by its declared steps.
         min_tokens=0 if is_sync else 1,
         coarse_token_divisor=1 if is_sync else 2,

@@ -5,7 +5,7 @@
 The models are the FineWeb-Edu recipe and a small MoE, with the defaults of pretraining on a fast
 host: `topk512` deltas and `int2` updates. The deltas are a common signal plus noise, and come from
 16 members, or from 2 members and 14 guests. Commit 821ea0da, the previous release, gets the same
-packets in the same run.
+packets in the same run. Each release has its own newest format, so only ours keeps a residual.
 
     speedup_over_previous  its CPU time for the recipe over ours; the lower of the two groups
     bytes_over_previous    the size of our delta over its, at the same compression error

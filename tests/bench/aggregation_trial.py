@@ -55,11 +55,12 @@ def packet_path(folder: Path, set_number: int, fragment_index: int, peer_index: 
 def current_jobs(
     manifest: Manifest, fragments: Sequence[Fragment], guests: Sequence[PeerId]
 ) -> list[MakeJob]:
+    from decentra.config.formats import CURRENT_FORMAT
     from decentra.config.resolve import resolve
     from decentra.deltas.outer.aggregator import Aggregator
     from decentra.deltas.outer.inputs import RoundInfo, Trainers
 
-    rules = resolve(manifest)
+    rules = resolve(manifest.model_copy(update={"format": CURRENT_FORMAT}))
     optimizer = make_outer_optimizer(rules.aggregation)
     info = RoundInfo(Trainers(NUM_PEERS, PEERS, guests=guests or None))
 

@@ -8,7 +8,7 @@ Each step sets what the organiser has left open, and reads only the results of e
 | codecs | the links | `link_codecs` |
 | interval, senders and timeout | the links and the host's CPU | `devices.round_defaults` |
 | batch size, learning rate and budget | the model and the length of a round | `scaling` |
-| outer optimizer's hyperparameters | the codecs | `_outer_settings` |
+| outer step | the codecs and the steps of a round | `_outer_settings`, `outer_step` |
 
 The result is the run's manifest, which the forecasts then read. This module writes no files.
 """
@@ -109,10 +109,13 @@ def plan_run(
     if not known.is_sync:
         costs = replace(costs, num_senders=round_defaults.choose_num_senders(known, costs))
 
+    training = scaling.pretraining_settings(model, known, request.given, costs) if model else {}
+    if "outer" not in request.preset:  # The organiser has chosen another optimizer.
+        training = {**training, "outer": {}}
     planned = merge_settings(
         {"placement": {"experts_per_peer": num_experts} if num_experts else {}},
         _round_settings(known, costs),
-        scaling.pretraining_settings(model, known, request.given, costs) if model else {},
+        training,
         _outer_settings(request, known, costs),
         {"model": known.model.model_dump(include={"layout", "num_experts", "size"})},
     )

@@ -13,6 +13,7 @@ N is the number of parameters, D the number of training tokens, and C the traini
 | optimal learning rate | 0.3118 C^-0.125 | DeepSeek LLM, equation 1 |
 | peer learning rate | scaled by sqrt(peer batch size / optimal batch size) | arXiv 2205.10287 |
 | Muon from scratch | 3 times the learning rate | `tests/bench/pretraining.py` |
+| a crowd in short rounds | up to 1.8 times that | `outer_step` |
 | continued pretraining | 0.1 times the learning rate | Parmar et al., arXiv 2407.07263 |
 | warm-up | 1 % of the steps | Pythia, arXiv 2304.01373 |
 | sequence length | at most 2,048 tokens | GPT-3, arXiv 2005.14165, section 2.1 |
@@ -34,6 +35,7 @@ from decentra.devices.forecast import (
     expected_peers,
 )
 from decentra.devices.round_costs import RoundCosts
+from decentra.runs.creating.outer_step import OuterStep, plan_outer_step
 
 TOKENS_PER_PARAMETER = 20
 # Lower bound on C, a third of the compute needed for decentra's tiny default model. The optimal
@@ -99,7 +101,7 @@ class ModelScale:
 def pretraining_settings(
     model: ModelScale, request: Manifest, given: Settings, costs: RoundCosts
 ) -> Settings:
-    """Returns the default trainer arguments (`sft`) and training budget (`stop`).
+    """Returns the default trainer arguments (`sft`), training budget (`stop`) and `outer` step.
 
     Args:
         model: The model dimensions.
@@ -130,11 +132,17 @@ def pretraining_settings(
     if request.stop.rounds:
         round_steps = max(request.rounds.inner_steps, round_tokens / peer_tokens)
         num_steps = min(num_steps, request.stop.rounds * round_steps)
+    outer_step = OuterStep({})
+    if not request.is_sync:
+        steps_in_time = round_s / _gpu_step_s(model, peer_tokens)
+        outer_step = plan_outer_step(costs, max(request.rounds.inner_steps, steps_in_time))
+    learning_rate = _learning_rate(model, request, num_tokens, peer_tokens, outer_step.lr_factor)
     return {
+        "outer": outer_step.outer,
         "sft": {
             "max_length": length,
             "per_device_train_batch_size": batch_size,
-            "learning_rate": _learning_rate(model, request, num_tokens, peer_tokens),
+            "learning_rate": learning_rate,
             "warmup_steps": max(MIN_WARMUP_STEPS, round(WARMUP_FRACTION * num_steps)),
         },
         "stop": {} if request.stop.has_budget else {"tokens": model.default_tokens},
@@ -149,7 +157,11 @@ def shortest_step_s(model: ModelScale, request: Manifest, given: Settings) -> fl
         peer_tokens = batch_size * row_tokens
     else:
         peer_tokens = max(row_tokens, step_tokens / expected_peers(request))
-    return float(max(GPU_MIN_STEP_S, model.flops_per_token * peer_tokens / GPU_FLOPS_PER_S))
+    return _gpu_step_s(model, peer_tokens)
+
+
+def _gpu_step_s(model: ModelScale, peer_tokens: float) -> float:
+    return max(GPU_MIN_STEP_S, model.flops_per_token * peer_tokens / GPU_FLOPS_PER_S)
 
 
 def _sequence_length(model: ModelScale, request: Manifest, step_tokens: int) -> int:
@@ -170,14 +182,14 @@ def _global_batch_tokens(model: ModelScale, num_tokens: int) -> int:
 
 
 def _learning_rate(
-    model: ModelScale, request: Manifest, num_tokens: int, peer_tokens: int
+    model: ModelScale, request: Manifest, num_tokens: int, peer_tokens: int, crowd_factor: float
 ) -> float:
     best_step_tokens, best_lr = _optimum(model, num_tokens)
     learning_rate = best_lr * math.sqrt(min(1.0, peer_tokens / best_step_tokens))
     if request.model.is_pretrained:
         learning_rate *= CONTINUED_LR_FACTOR
     elif request.inner.optimizer == "muon":
-        learning_rate *= MUON_LR_FACTOR
+        learning_rate *= MUON_LR_FACTOR * crowd_factor
     return float(f"{learning_rate:.2g}")
 
 

@@ -40,6 +40,13 @@ def test_a_released_format_keeps_its_rules(rule: str, formats: set[int]) -> None
 
 
 @pytest.mark.parametrize("run_format", SUPPORTED_FORMATS)
+def test_quantized_updates_have_a_residual_from_format_16_on(run_format: int) -> None:
+    codec = {"name": "topk512", "updates": "int2", "error_decay": 0.2}
+    rules = resolve(Manifest(format=run_format, **PRETRAINING | {"codec": codec}))
+    assert rules.codecs.has_residuals == (run_format >= 16)
+
+
+@pytest.mark.parametrize("run_format", SUPPORTED_FORMATS)
 def test_a_sync_run_has_one_reducer_no_limit_and_no_stages(run_format: int) -> None:
     rules = resolve(Manifest(format=run_format, mode="sync", stop={"epochs": 1}, **PRETRAINING))
     assert rules.limit is None

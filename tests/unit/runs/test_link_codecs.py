@@ -83,6 +83,32 @@ def test_a_slower_uplink_gets_sparser_deltas(num_peers: int, is_sparser: bool) -
     assert {plan.experts_per_peer for plan in plans} == {8}
 
 
+def test_short_dense_rounds_lower_the_outer_rate() -> None:
+    plans = [chosen(4, "10gbit", f"{mbit}mbit") for mbit in (1000, 20, 1)]
+    assert {plan.codec.updates for plan in plans} == {"int2"}
+    fast, medium, slow = (plan.outer.lr for plan in plans)
+    assert 1.2 <= fast < medium <= slow <= 1.8
+    assert chosen(4, "10gbit", "1gbit", updates="topk512").outer.lr == 1.8
+    assert chosen(4, "10gbit", "1gbit", name="topk128").outer.lr == 1.8
+
+
+def test_another_outer_optimizer_keeps_its_own_defaults() -> None:
+    outer = planned(16, "10gbit", rounds={"up": "1gbit"}, outer={"optimizer": "nesterov"}).outer
+    assert (outer.lr, outer.options) == (0.7, {"momentum": 0.9})
+
+
+def test_only_a_crowd_with_dense_rounds_gets_a_higher_learning_rate() -> None:
+    def rate(num_peers: int, updates: str = "int2") -> float:
+        sft = {"per_device_train_batch_size": 4, "max_length": 512}
+        codec = {"name": "topk512", "updates": updates}
+        settings = {"rounds": {"up": "1gbit", "host_cores": 64}, "stop": {"tokens": 10**9}}
+        return planned(num_peers, "10gbit", sft=sft, codec=codec, **settings).inner_lr
+
+    assert rate(1) == rate(6) == rate(16, "topk512")
+    assert rate(6) < rate(12) < rate(16) == pytest.approx(16**0.6 / 3 * rate(1), rel=0.1)
+    assert rate(64) <= rate(16)
+
+
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("num_peers", [16, 2, 8, 64])
 def test_a_better_link_never_gives_longer_rounds(num_peers: int) -> None:
