@@ -1,11 +1,12 @@
 """Compares pretraining with decentra, DiLoCo and SparseLoCo on equal links.
 
-    python -m tests.bench.links [--json] [--keep DIR] [--full]
+    python -m tests.bench.links [--json] [--keep DIR]
 
 A link is a budget of bytes per step, in each direction. It is what decentra's peers send and
 receive. `links_trial` describes a training, and `links_search.txt` lists the runs by which the
-rivals' settings were chosen. The rivals have had little tuning, so they may do better still.
-`--full` adds four peers, the ceilings, and both seeds for every run. It needs g++.
+settings were chosen. With 16 peers, decentra and its closest rival have two seeds, and all other
+runs have one. The benchmark takes about two hours on one core, and needs a C++ compiler for
+`torch.compile`.
 
 A *speed-up* is the number of steps that one machine needs to reach a loss, over the steps of each
 peer. For 16 peers, the result has:
@@ -62,9 +63,8 @@ CEILINGS = {
     "DiLoCo in fp32": diloco(lr=0.006, momentum=0.7, delay=0.0),
     "data parallelism": Arm("rival", num_peers=1, batch_size=4 * CROWD, lr=0.02),
 }
-# Without `--full`, only these arms get a second seed.
-REPEATED = [LINKS[2][name] for name in ("decentra", "SparseLoCo")]
-ONE_MACHINE_RATES_BY_STEPS = {1000: 0.005, 2000: 0.005, 4000: 0.004, 8000: 0.0035, 16_000: 0.0025}
+REPEATED = [arms[name] for arms in LINKS for name in ("decentra", "SparseLoCo")]
+ONE_MACHINE_RATES_BY_STEPS = {1000: 0.005, 2000: 0.005, 4000: 0.004, 8000: 0.0035}
 
 
 def speedup_of(loss: float, one_machine: Mapping[int, float]) -> float:
@@ -106,16 +106,17 @@ def summarise(links: Sequence[Mapping[str, Result]]) -> Result:
     }
 
 
-def compare(bench: Bench, *, is_full: bool) -> Result:
+def compare(bench: Bench) -> Result:
     def results_of(arm: Arm) -> list[Result]:
-        seeds = SEEDS if is_full or arm in REPEATED else SEEDS[:1]
+        seeds = SEEDS if arm in REPEATED else SEEDS[:1]
         return [bench.result_of(replace(arm, seed=seed)) for seed in seeds]
 
     one_machine = {}
     for num_steps, lr in ONE_MACHINE_RATES_BY_STEPS.items():
-        if is_full or num_steps < CROWD * NUM_STEPS:  # only a ceiling needs the longest run
-            arm = Arm("rival", num_peers=1, lr=lr, num_steps=num_steps)
-            one_machine[num_steps] = mean_of(results_of(arm))
+        arm = Arm("rival", num_peers=1, lr=lr, num_steps=num_steps)
+        one_machine[num_steps] = mean_of(
+            [bench.result_of(replace(arm, seed=seed)) for seed in SEEDS]
+        )
 
     def row_of(arm: Arm) -> Result:
         results = results_of(arm)
@@ -133,7 +134,7 @@ def compare(bench: Bench, *, is_full: bool) -> Result:
         }
 
     by_peers: dict[int, list[dict[str, Result]]] = {}
-    for num_peers in (CROWD, 4) if is_full else (CROWD,):
+    for num_peers in (CROWD, 4):
         by_peers[num_peers] = []
         for arms in LINKS:
             rows = {name: row_of(replace(arm, num_peers=num_peers)) for name, arm in arms.items()}
@@ -144,7 +145,7 @@ def compare(bench: Bench, *, is_full: bool) -> Result:
         "num_steps": NUM_STEPS,
         "num_parameters": bench.num_parameters,
         "by_peers": by_peers,
-        "ceilings": {name: row_of(arm) for name, arm in CEILINGS.items() if is_full},
+        "ceilings": {name: row_of(arm) for name, arm in CEILINGS.items()},
         "one_machine_loss_by_steps": one_machine,
     }
 
@@ -152,7 +153,6 @@ def compare(bench: Bench, *, is_full: bool) -> Result:
 def main() -> None:
     parser = make_parser(__doc__, quick_help="train each method for 10 steps")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
-    parser.add_argument("--full", action="store_true", help="takes about twice as long")
     args = parser.parse_args()
     with scratch_folder("links") as folder, open_bench(args.keep or folder) as bench:
         if args.quick:
@@ -160,7 +160,7 @@ def main() -> None:
             short = partial(replace, num_peers=2, num_steps=10, inner_steps=5)
             figures = {name: bench.result_of(short(arm)) for name, arm in arms.items()}
         else:
-            figures = compare(bench, is_full=args.full)
+            figures = compare(bench)
     print_result({"links": figures, "machine": describe_machine()}, args.json)
 
 

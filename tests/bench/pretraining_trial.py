@@ -10,7 +10,7 @@ import hashlib
 import shlex
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -19,13 +19,11 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
-from datasets import Dataset
 
 from decentra.runs.run_dir import RunDir
 from decentra.simulation import arms, recipe
 from decentra.simulation.report import ALL_PEERS
-from decentra.simulation.swarm import UPDATE_DELAY, Learner, Weights
-from decentra.train.trainer import SwarmTrainer
+from decentra.simulation.swarm import UPDATE_DELAY, Weights
 from tests.bench.measure import make_parser, print_result, report_progress, stored
 from tests.support.corpus import Text, write_texts, write_tokenizer
 
@@ -51,12 +49,8 @@ class Trial:
             DiLoCo's peers wait.
         num_own: The experts of each peer. With None, `init` chooses.
         text: What the peers read.
-        num_slow: How many of the peers are slow. Rounds then take a fixed time, as on a real
-            uplink, and `inner_steps` and `num_steps` are those of the fast peers.
-        slowdown: A fast peer's steps for each step of a slow one.
         host_upload: The host's uplink, which decides the codec of updates and how many peers send.
         is_validation: Whether to evaluate on the rows by which settings are chosen.
-        shares: The experts that fit in each peer's memory, if those differ from `num_own`.
     """
 
     inner_steps: int
@@ -67,17 +61,18 @@ class Trial:
     update_delay: float = UPDATE_DELAY
     num_own: int | None = None
     text: Text = "code"
-    num_slow: int = 0
-    slowdown: int = 1
     host_upload: str = "1gbit"
     is_validation: bool = False
-    shares: tuple[int, ...] = ()
 
     def options(self) -> list[str]:
         """Returns the options of `decentra init`, apart from the budget."""
-        min_steps = self.inner_steps // self.slowdown
-        options = ["--peers", str(self.num_peers), "--set", f"rounds.inner_steps={min_steps}"]
-        options += ["--host-upload", self.host_upload]
+        options = [
+            "--peers",
+            str(self.num_peers),
+            "--set",
+            f"rounds.inner_steps={self.inner_steps}",
+        ]
+        options += ["--set", f"rounds.inner_steps={self.inner_steps}"]
         if self.num_own is not None:
             options += ["--num-experts", str(self.num_own)]
         return options + shlex.split(self.init)
@@ -115,7 +110,7 @@ def run_trial(trial: Trial, *, num_evaluations: int = NUM_EVALUATIONS) -> Result
         run_dir = create_run(trial, folder / "run")
         num_bytes = text_bytes_of(trial, run_dir)
         files, held_out = write_texts(
-            folder, trial.num_peers, num_bytes, trial.text, trial.num_slow, trial.is_validation
+            folder, trial.num_peers, num_bytes, trial.text, is_validation=trial.is_validation
         )
         with (
             recipe.open_run(run_dir.root) as run,
@@ -124,24 +119,7 @@ def run_trial(trial: Trial, *, num_evaluations: int = NUM_EVALUATIONS) -> Result
             rows = {name: run.prepare_rows([file], {}).train for name, file in files.items()}
             trainer = recipe.make_shared_trainer(run, rows, OPTIONS)
             experiment = recipe.make_experiment(run_dir, trainer, rows, {"held out": test_rows})
-            experiment = _speed_up_fast_peers(trial, experiment, trainer, rows)
             return _train(trial, experiment, num_evaluations)
-
-
-def _speed_up_fast_peers(
-    trial: Trial, experiment: arms.Experiment, trainer: SwarmTrainer, rows: Mapping[str, Dataset]
-) -> arms.Experiment:
-    """Gives the fast peers more steps in a round than the run's minimum."""
-    manifest = experiment.manifest
-    fast_rounds = manifest.rounds.model_copy(update={"inner_steps": trial.inner_steps})
-    fast_manifest = manifest.model_copy(update={"rounds": fast_rounds})
-    fast_peers = experiment.peers[: trial.num_peers - trial.num_slow]
-
-    def make_learner(peers: Sequence[str], seed: int) -> Learner:
-        own_manifest = fast_manifest if peers[0] in fast_peers else manifest
-        return recipe.make_learner(trainer, own_manifest, rows, peers, seed)
-
-    return replace(experiment, make_learner=make_learner)
 
 
 def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> Result:
@@ -150,8 +128,6 @@ def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> R
         return experiment.evaluate()[ALL_PEERS]["loss"]
 
     learners = arms.start_arm(experiment, "together", trial.seed)
-    for name, num_experts in zip(learners, trial.shares, strict=False):
-        learners[name] = replace(learners[name], num_experts=num_experts)
     swarm = arms.make_swarm(experiment, learners)
     swarm.update_delay = trial.update_delay
     curve = []

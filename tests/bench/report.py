@@ -52,10 +52,8 @@ BENCHMARKS = {
     "results.banking": Benchmark("results --only banking --seeds 1 --no-forgetting", "adapter"),
     "results.versions": Benchmark("results --only versions --seeds 1", "adapter"),
     "federated.published": Benchmark("federated --only published --local-epochs 1", "own loop"),
-    "pretraining.rounds": Benchmark("pretraining --only rounds", "fast host"),
+    "pretraining.links": Benchmark("links", "fast host"),
     "pretraining.apart": Benchmark("pretraining --only apart", "fast host"),
-    "pretraining.plans": Benchmark("pretraining --only plans", "fast host"),
-    "pretraining.scaling": Benchmark("pretraining --only scaling", "fast host"),
     "capacity.lengths": Benchmark("capacity --steps 1500,6000 --jobs 1", "fast host"),
     "hostile.clipping": Benchmark(
         "hostile --only attacks,crowd,honest --seeds 2 --jobs 1", "pretraining"

@@ -68,9 +68,9 @@ def test_a_comparison_is_worded_by_its_sign(value: float, text: str) -> None:
 
 
 def test_a_speedup_at_the_cap_is_worded_as_a_lower_bound() -> None:
-    scaling = {"num_steps": 1000, "one_machine_loss_by_steps": {"8000": 1.5, "16000": 1.4}}
-    assert describe_speedup(12.34, scaling) == "12.3"
-    assert describe_speedup(16.0, scaling) == "16 or more"
+    links = {"num_steps": 1000, "one_machine_loss_by_steps": {"8000": 1.5, "16000": 1.4}}
+    assert describe_speedup(12.34, links) == "12.3"
+    assert describe_speedup(16.0, links) == "16 or more"
 
 
 def test_changed_new_and_removed_defaults_are_named() -> None:

@@ -32,10 +32,12 @@ def describe_difference(value: float, baseline: float = 1.0) -> str:
     return f"{abs(percentage)} % {'higher' if percentage > 0 else 'lower'} than"
 
 
-def describe_speedup(speedup: float, scaling: dict[str, Any]) -> str:
-    """Formats a speed-up of `pretraining.scaling`, which its longest one-machine run caps."""
-    cap = max(map(int, scaling["one_machine_loss_by_steps"])) / scaling["num_steps"]
-    return f"{cap:.0f} or more" if speedup >= cap else f"{speedup:.1f}"
+def describe_speedup(speedup: float, links: dict[str, Any]) -> str:
+    """Formats a speed-up of `pretraining.links`, which its runs of one machine bound."""
+    bounds = [int(steps) / links["num_steps"] for steps in links["one_machine_loss_by_steps"]]
+    if speedup <= min(bounds):
+        return f"{min(bounds):.0f} or less"
+    return f"{max(bounds):.0f} or more" if speedup >= max(bounds) else f"{speedup:.1f}"
 
 
 _TEMPLATES = jinja2.Environment(
@@ -50,6 +52,7 @@ _TEMPLATES.filters |= {
     "mb": lambda num_bytes, digits=0: f"{num_bytes / 1e6:,.{digits}f} MB",
     "versus": describe_difference,
     "speedup": describe_speedup,
+    "link_mbit": plots.link_mbit,
     "counted": lambda count, noun: f"{count} {noun}{'' if count == 1 else 's'}",
 }
 
@@ -86,6 +89,7 @@ def render_documents() -> dict[Path, str]:
         return _TEMPLATES.get_template(f"{template}.md.jinja").render(**values)
 
     evidence = figures | {"stored": read_measurements(), "outdated": find_outdated()}
+    evidence["example"] = plots.EXAMPLE
     before, _, rest = README.read_text().partition(TABLE_START)
     _, _, after = rest.partition(TABLE_END)
     return {
@@ -100,7 +104,7 @@ def write_documents() -> None:
         path.write_text(text)
     results = read_results()
     for name, (benchmark, plot) in plots.PLOTS.items():
-        plot(results[benchmark]["figures"]).savefig(RESULTS / f"{name}.png", dpi=110)
+        plots.save(plot(results[benchmark]["figures"]), RESULTS / name)
     for name, changes in find_outdated().items():
         print(f"{name} is out of date: {', '.join(changes)}. Run: make report ARGS={name}")
 

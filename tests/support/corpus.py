@@ -96,17 +96,11 @@ def write_texts(
     num_peers: int,
     peer_bytes: int,
     text: Text = "code",
-    num_slow: int = 0,
+    *,
     is_validation: bool = False,
 ) -> tuple[dict[str, Path], Path]:
-    """Returns a file for each peer, with this much text if there is enough, and a held-out one.
-
-    The fast peers get the text that they would have without the `num_slow` slow ones, so that only
-    the slow peers differ between the two runs. Those read the fast peers' documents from the end.
-    """
-    by_peer, held_out = documents_of(text, num_peers - num_slow)
-    from_the_end = list(chain.from_iterable(zip(*by_peer, strict=False)))[::-1]
-    by_peer = by_peer + [from_the_end[index::num_slow] for index in range(num_slow)]
+    """Returns a file for each peer, with this much text if there is enough, and a held-out one."""
+    by_peer, held_out = documents_of(text, num_peers)
     files = {}
     for index, documents in enumerate(by_peer):
         rows = []

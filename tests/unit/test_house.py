@@ -125,7 +125,7 @@ def test_an_environment_is_made_again_only_for_new_dependencies(checkout: Path) 
 @needs_make
 @pytest.mark.parametrize(
     ("names", "needs_torchft"),
-    [("", True), ("capacity round", True), ("pretraining.rounds", False)],
+    [("", True), ("capacity round", True), ("pretraining.links", False)],
 )
 def test_the_report_installs_torchft_only_for_the_round_benchmark(
     checkout: Path, names: str, needs_torchft: bool
