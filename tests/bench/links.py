@@ -47,9 +47,9 @@ LINKS = (
     {
         "decentra": decentra(inner_steps=25, codec="topk512"),
         "SparseLoCo": sparseloco(
-            inner_steps=9, codec="topk128", updates="topk512", lr=0.008, outer_lr=2.5
+            inner_steps=9, codec="topk128", updates="topk512", lr=0.006, outer_lr=2.5
         ),
-        "DiLoCo": diloco(inner_steps=83, codec="int2", updates="int4", lr=0.008, momentum=0.5),
+        "DiLoCo": diloco(inner_steps=83, codec="int2", updates="int4", lr=0.008, momentum=0.6),
     },
     {
         "decentra": decentra(inner_steps=5, codec="topk512"),

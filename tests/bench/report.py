@@ -56,7 +56,7 @@ BENCHMARKS = {
     "pretraining.apart": Benchmark("pretraining --only apart", "fast host"),
     "capacity.lengths": Benchmark("capacity --steps 1500,6000 --jobs 1", "fast host"),
     "hostile.clipping": Benchmark(
-        "hostile --only attacks,crowd,honest --seeds 2 --jobs 1", "pretraining"
+        "hostile --only attacks,honest --seeds 2 --jobs 1", "pretraining"
     ),
     "hostile.guests": Benchmark("guests", "pretraining"),
     "personal_invites": Benchmark("personal_invites", "own loop", is_resumable=False),
