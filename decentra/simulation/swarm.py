@@ -52,8 +52,8 @@ from decentra.swarm.tensors import RunTensors
 
 Weights = Mapping[FragmentId, Tensor]  # One fp32 [N] vector per fragment.
 
-# The time from a delta's snapshot to its update, as a fraction of an async round. This is what
-# `tests/bench/pace.py` measures if the host's uplink is not the bottleneck.
+# The time from a delta's snapshot to its update, as a fraction of an async round. This holds
+# for long rounds with a fast host. In short ones, `tests/bench/pace.py` measures more.
 UPDATE_DELAY = 0.24
 
 

@@ -46,6 +46,7 @@ NUM_STEPS = 1000
 LENGTH = 128  # see `small_model`
 TUNING_SEED = 7
 RIVAL_WARMUP_STEPS = 30
+FORMAT_WITHOUT_RESIDUALS = 15
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,8 @@ class Arm:
         error_decay: The fraction of its compression error that a rival's peer drops in each round.
         per_sender: Whether a rival averages each value over the peers that sent it, as the code
             of SparseLoCo does. Its paper averages over all peers.
+        in_weights: Whether a rival's compression error stays in its weights, as decentra's does.
+        residual: Whether the compression error of a quantized update is added to the next one.
         delay: The fraction of a round for which peers train on until its update arrives.
         num_steps: The steps of each peer.
         batch_size: The rows of a step.
@@ -87,6 +90,8 @@ class Arm:
     momentum: float = 0.0
     error_decay: float = 0.0
     per_sender: bool = False
+    in_weights: bool = False
+    residual: bool = True
     delay: float = UPDATE_DELAY
     num_steps: int = NUM_STEPS
     batch_size: int = 4
@@ -164,6 +169,8 @@ class Bench:
     def _train_decentra(self, arm: Arm) -> Result:
         with TemporaryDirectory(dir=self._folder) as folder:
             manifest = create_run(Path(folder, "run"), arm).manifest()
+        if not arm.residual:
+            manifest = manifest.model_copy(update={"format": FORMAT_WITHOUT_RESIDUALS})
         trainers = self._make_trainers(arm, manifest, {})
         learners = {name: Learner(each.step, arm.num_steps) for name, each in trainers.items()}
         swarm = SimulatedSwarm(manifest, self._model, self._initial_weights, learners)
@@ -221,9 +228,14 @@ class Bench:
                     trainer.step(number)
                 local_N.copy_(model.weights_N)
                 torch.sub(local_N, global_N, out=shift_N)
-                error_N.mul_(1 - arm.error_decay).add_(shift_N)
-                sent_N, num_bytes = compress(error_N, arm.codec or "fp32")
-                error_N.sub_(sent_N)
+                if arm.in_weights:
+                    sent_N, num_bytes = compress(shift_N, arm.codec or "fp32")
+                    local_N.sub_(shift_N, alpha=arm.error_decay)
+                    torch.mul(sent_N, 1 - arm.error_decay, out=shift_N)
+                else:
+                    error_N.mul_(1 - arm.error_decay).add_(shift_N)
+                    sent_N, num_bytes = compress(error_N, arm.codec or "fp32")
+                    error_N.sub_(sent_N)
                 sum_N.add_(sent_N)
                 if arm.per_sender:
                     num_senders_N.add_(sent_N.sign_().abs_())
@@ -232,7 +244,7 @@ class Bench:
             velocity_N.mul_(arm.momentum).add_(mean_N)
             residual_N.add_(mean_N.add(velocity_N, alpha=arm.momentum), alpha=arm.outer_lr)
             update_N, num_bytes = compress(residual_N, arm.updates or "fp32")
-            residual_N.sub_(update_N)
+            residual_N.sub_(update_N).mul_(arm.residual)
             global_N.add_(update_N)
             down_bytes += num_bytes
         global_N.add_(residual_N)  # the host could publish its exact weights at the end

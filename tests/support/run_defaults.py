@@ -57,6 +57,9 @@ KINDS: dict[str, Callable[[Path], object]] = {
     "fast host": partial(
         create_run, sharing=Sharing(num_peers=4), settings={"rounds": {"host_up": "1gbit"}}
     ),
+    "crowd": partial(
+        create_run, sharing=Sharing(num_peers=16), settings={"rounds": {"host_up": "1gbit"}}
+    ),
     "sync pretraining": partial(create_run, settings={"mode": "sync"}),
     "own loop": partial(_own_loop, mode="sync"),
     "short own loop": partial(_own_loop, mode="sync", rounds=5),
