@@ -68,9 +68,9 @@ from decentra.runtime.transport.transfer_queue import TransferQueue
 
 MAX_LOGGED_ANSWER_CHARS = 1000
 MAX_MALFORMED_FRAMES = 20  # Per stream. The stream is closed when it reaches this limit.
-# Concurrent uploads per peer. After a reconnect, its uploads may also still be open on the old
-# connection.
-MAX_UPLOADS = 2 * MAX_OPEN_UPLOADS
+# Concurrent uploads per peer: its packets and its log. After a reconnect, all of them may also
+# still be open on the old connection.
+MAX_UPLOADS = 2 * (MAX_OPEN_UPLOADS + 1)
 # The log is read in pages, which are limited both in entries and in bytes.
 ENTRIES_PER_PAGE = 256
 PAGE_BYTES = 512 << 10

@@ -3,7 +3,7 @@
     python -m tests.bench.links [--json] [--keep DIR]
 
 A link is a budget of bytes per step, in each direction. It is what decentra's peers send and
-receive. `links_trial` describes a training, and `links_search.txt` lists the runs by which the
+receive. `links_trial` describes a training, and `links_search.txt` lists the runs by which most
 settings were chosen. With 16 peers, decentra and its closest rival have two seeds, and all other
 runs have one. The benchmark takes about two hours on one core, and needs a C++ compiler for
 `torch.compile`.

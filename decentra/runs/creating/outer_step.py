@@ -5,16 +5,18 @@ overshoots with the full gain if rounds are short. It then learns faster with a 
 inner learning rate that is higher by the same factor. Fewer than seven trainers reach neither gain,
 so their steps keep their size.
 
-`tests/bench/links_search.txt` has the measurements. This module performs no I/O.
+`tests/bench/links_search.txt` has the measurements, which cover Muon from scratch. The settings
+were chosen with updates that arrive a quarter of a round late. At 0.7 rounds, a momentum of 0.7
+with an outer rate of 1 is 1 % better. This module performs no I/O.
 """
 
 import math
 from dataclasses import dataclass
 
-from decentra.config import Settings
+from decentra.config import Manifest, Settings
 from decentra.deltas.compression.codec import SPARSE_CODECS
 from decentra.deltas.outer.encoding import DENSEST_SPARSE_CODEC
-from decentra.deltas.outer.optimizers import GAIN_EXPONENT, AdaptiveNesterov
+from decentra.deltas.outer.optimizers import BUILT_IN, GAIN_EXPONENT, AdaptiveNesterov
 from decentra.devices.round_costs import RoundCosts
 
 SHORT_ROUND_STEPS, LONG_ROUND_STEPS = 5, 100
@@ -36,8 +38,14 @@ class OuterStep:
     lr_factor: float = 1.0
 
 
-def plan_outer_step(costs: RoundCosts, round_steps: float) -> OuterStep:
-    """Returns the settings for rounds with these costs and so many local steps."""
+def plan_outer_step(request: Manifest, costs: RoundCosts, round_steps: float) -> OuterStep:
+    """Returns the settings for rounds with these costs and so many local steps.
+
+    If the organiser has set a higher gain, the inner learning rate rises less, or not at all.
+    """
+    is_benchmarked = request.inner.optimizer == "muon" and not request.model.is_pretrained
+    if not is_benchmarked or BUILT_IN.get(request.outer.optimizer) is not AdaptiveNesterov:
+        return OuterStep({})
     codecs = costs.codecs
     has_sparse_updates = (codecs.updates or codecs.deltas) in SPARSE_CODECS
     if codecs.deltas != DENSEST_SPARSE_CODEC or has_sparse_updates:
@@ -52,5 +60,8 @@ def plan_outer_step(costs: RoundCosts, round_steps: float) -> OuterStep:
     lr = interpolate(SHORT_ROUND.lr, LONG_ROUND.lr)
     momentum = interpolate(SHORT_ROUND.momentum, LONG_ROUND.momentum)
     num_trainers = min(costs.share * costs.num_peers, costs.num_senders, MAX_CROWD_SIZE)
-    lr_factor = max(1.0, num_trainers**GAIN_EXPONENT * (1 - momentum) / lr)
+    given = request.outer.options.get("momentum")
+    given_momentum = given if isinstance(given, float | int) else momentum
+    inverse_gain = min((1 - momentum) / lr, (1 - given_momentum) / (request.outer.lr or lr))
+    lr_factor = max(1.0, num_trainers**GAIN_EXPONENT * inverse_gain)
     return OuterStep({"lr": lr, "options": {"momentum": momentum}}, lr_factor)

@@ -109,13 +109,10 @@ def plan_run(
     if not known.is_sync:
         costs = replace(costs, num_senders=round_defaults.choose_num_senders(known, costs))
 
-    training = scaling.pretraining_settings(model, known, request.given, costs) if model else {}
-    if "outer" not in request.preset:  # The organiser has chosen another optimizer.
-        training = {**training, "outer": {}}
     planned = merge_settings(
         {"placement": {"experts_per_peer": num_experts} if num_experts else {}},
         _round_settings(known, costs),
-        training,
+        scaling.pretraining_settings(model, known, request.given, costs) if model else {},
         _outer_settings(request, known, costs),
         {"model": known.model.model_dump(include={"layout", "num_experts", "size"})},
     )

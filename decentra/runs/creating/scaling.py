@@ -135,7 +135,7 @@ def pretraining_settings(
     outer_step = OuterStep({})
     if not request.is_sync:
         steps_in_time = round_s / _gpu_step_s(model, peer_tokens)
-        outer_step = plan_outer_step(costs, max(request.rounds.inner_steps, steps_in_time))
+        outer_step = plan_outer_step(request, costs, max(request.rounds.inner_steps, steps_in_time))
     learning_rate = _learning_rate(model, request, num_tokens, peer_tokens, outer_step.lr_factor)
     return {
         "outer": outer_step.outer,

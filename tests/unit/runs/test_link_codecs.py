@@ -92,9 +92,17 @@ def test_short_dense_rounds_lower_the_outer_rate() -> None:
     assert chosen(4, "10gbit", "1gbit", name="topk128").outer.lr == 1.8
 
 
-def test_another_outer_optimizer_keeps_its_own_defaults() -> None:
-    outer = planned(16, "10gbit", rounds={"up": "1gbit"}, outer={"optimizer": "nesterov"}).outer
-    assert (outer.lr, outer.options) == (0.7, {"momentum": 0.9})
+def test_the_crowds_learning_rate_needs_the_lower_gain() -> None:
+    def plan(**settings: Any) -> Manifest:
+        sft = {"per_device_train_batch_size": 4, "max_length": 512}
+        return planned(16, "10gbit", rounds={"up": "1gbit", "host_cores": 64}, sft=sft, **settings)
+
+    full_gain = plan(outer={"lr": 1.8, "options": {"momentum": 0.7}})
+    other = plan(outer={"optimizer": "nesterov"})
+    assert (other.outer.lr, other.outer.options) == (0.7, {"momentum": 0.9})
+    assert other.inner_lr == full_gain.inner_lr < plan().inner_lr
+    assert plan(outer={"optimizer": "adaptive_nesterov"}).sft == plan().sft
+    assert plan(inner={"optimizer": "adamw"}).outer == full_gain.outer
 
 
 def test_only_a_crowd_with_dense_rounds_gets_a_higher_learning_rate() -> None:
