@@ -6,7 +6,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decentra.deltas.outer import slices
+from decentra.deltas.outer.bounds import MAX_ADAM_STEP
+from decentra.deltas.outer.outliers import growth
 from decentra.models import muon
 from decentra.models.moe.experts import named_projections
 from decentra.models.optimizer import make_optimizer
@@ -129,7 +130,7 @@ def test_even_a_straight_path_is_within_the_limits_of_clipping(shape: tuple[int,
     async_limit = first_limit(manifest)
     assert async_limit is not None
     assert 0 < rms < async_limit.rms
-    assert rms < slices.MAX_STEP * manifest.inner_lr * num_steps**slices.STEPS_EXPONENT
+    assert rms < MAX_ADAM_STEP * manifest.inner_lr * growth(num_steps)
 
 
 def test_the_head_barely_moves_for_tokens_that_a_peer_never_sees() -> None:
