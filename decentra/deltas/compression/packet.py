@@ -106,7 +106,9 @@ def max_packet_bytes(fragment: Fragment, codec_name: str) -> int:
     return _HEADER.size + sum(section.max_bytes for section in _sections(fragment, codec_name))
 
 
-def decode_packet(data: Buffer, fragment: Fragment, *, peer: str = "?") -> DecodedPacket:
+def decode_packet(
+    data: Buffer, fragment: Fragment, *, peer: str = "?", is_lazy: bool = False
+) -> DecodedPacket:
     """Validates and decodes a packet. The result is bitwise identical on every machine.
 
     Section lengths are validated against the fragment before any memory is allocated.
@@ -115,13 +117,15 @@ def decode_packet(data: Buffer, fragment: Fragment, *, peer: str = "?") -> Decod
         data: The untrusted packet bytes. The result may share memory with this buffer.
         fragment: The fragment that the packet must belong to.
         peer: The sender, which is reported in errors.
+        is_lazy: Whether even small sections stay compressed. The rounding of `add_to` then does not
+            depend on their size.
 
     Raises:
         RejectedPayload: If the packet is invalid. The reason is "size", "malformed" (bad magic,
             version or contents), "shape" (wrong fragment), "codec" or "not-finite".
     """
     try:
-        return _decode(memoryview(data).cast("B"), fragment)
+        return _decode(memoryview(data).cast("B"), fragment, 0 if is_lazy else _MAX_EAGER_ELEMENTS)
     except RejectedPayload as error:
         raise RejectedPayload(error.reason, error.detail, peer=peer) from None
 
@@ -154,7 +158,7 @@ def _is_small(slot: Slot, codec_name: str) -> bool:
     return codec_name in SPARSE_CODECS and slot.size < MIN_SPARSE_ELEMENTS
 
 
-def _decode(packet: memoryview, fragment: Fragment) -> DecodedPacket:
+def _decode(packet: memoryview, fragment: Fragment, max_eager: int) -> DecodedPacket:
     codec_name, lengths = _parse_header(packet, fragment)
     segments: list[Segment] = []
     sparse = None
@@ -167,11 +171,13 @@ def _decode(packet: memoryview, fragment: Fragment) -> DecodedPacket:
         offset += length
         if isinstance(values, SparseValues):
             sparse = values
-        else:
-            segments += _as_segments(values, section.spans)
+            continue
+        if isinstance(values, QuantizedValues) and values.numel() <= max_eager:
+            values = DecodedPacket(values.numel(), segments=((0, values),)).dense()
+        segments += _as_segments(values, section.spans)
     segments.sort(key=itemgetter(0))
     decoded = DecodedPacket(fragment.num_elements, codec_name, tuple(segments), sparse)
-    if fragment.num_elements > _MAX_EAGER_ELEMENTS:
+    if fragment.num_elements > max_eager:
         return decoded
     return DecodedPacket(fragment.num_elements, codec_name, ((0, decoded.dense()),))
 
@@ -214,8 +220,6 @@ def _check_length(section: _Section, length: int, fragment: Fragment) -> None:
 
 def _as_segments(values: Tensor | QuantizedValues, spans: Spans) -> list[Segment]:
     """Splits the values of a dense section into one segment per contiguous span."""
-    if isinstance(values, QuantizedValues) and values.numel() <= _MAX_EAGER_ELEMENTS:
-        values = DecodedPacket(values.numel(), segments=((0, values),)).dense()
     segments: list[Segment] = []
     first = 0
     for start, length in merge_adjacent(spans):

@@ -85,8 +85,9 @@ def mean_of_last(newest_N: Tensor, packets: Sequence[bytes], fragment: Fragment)
     """
     num_weights = len(packets) + 1
     for age, packet in enumerate(packets, start=1):
-        # Only the newest `age` of the averaged weights contain this update.
-        decode_packet(packet, fragment).add_to(newest_N, age / num_weights - 1)
+        # Only the newest `age` of the averaged weights contain this update. The rounding must not
+        # change between releases, because a stored run always gives the same model.
+        decode_packet(packet, fragment, is_lazy=True).add_to(newest_N, age / num_weights - 1)
     return newest_N
 
 

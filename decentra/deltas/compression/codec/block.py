@@ -206,7 +206,8 @@ class QuantizedValues:
             if len(piece_n) == levels_MB.numel():
                 from_numpy(_as_blocks(piece_n)).addcmul_(levels_MB, scales_M1, value=weight)
             else:
-                from_numpy(piece_n).add_(levels_MB.mul_(scales_M1).view(-1)[wanted], alpha=weight)
+                scales_n = scales_M1.expand_as(levels_MB).flatten()[wanted]
+                from_numpy(piece_n).addcmul_(levels_MB.view(-1)[wanted], scales_n, value=weight)
 
     def pieces(self) -> Iterator[tuple[int, Floats]]:
         """Yields the (start, values) of consecutive pieces, each overwriting the previous one."""

@@ -81,8 +81,9 @@ class SparseValues:
         """Adds `weight` times the values between `start` and `end` to `total_n`, fp32 [n]."""
         first, stop = self._count_before((start, end))
         if first < stop:
-            values_K = from_numpy(self.values_K[first:stop])
-            total_n.index_add_(0, self._indices(first, stop), values_K, alpha=weight)
+            # With `alpha`, some CPUs would fuse the product and the sum, and round differently.
+            values_K = from_numpy(self.values_K[first:stop] * np.float32(weight))
+            total_n.index_add_(0, self._indices(first, stop), values_K)
 
     def _indices(self, first: int, end: int) -> Tensor:
         """Returns the positions of some stored values, relative to the range."""
