@@ -36,7 +36,7 @@ NEIGHBOUR_S = 12 * GOSSIP_S  # interval between changes of neighbours
 GOSSIP_POLL_S = EXPIRY_S / 2  # timeout for one log comparison, which may transfer a large snapshot
 FIRST_BACKOFF_S = 3 * CALL_S  # initial backoff for a failed peer; doubles with each failure
 SAVE_S = CALL_S / 2  # interval between writes of a peer's state
-LINGER_S = RETRY_S / 20  # small deltas that arrive within this interval are batched
+LINGER_S = RETRY_S / 20  # a small update waits this long to share a log entry
 
 # The minimum speed of a download source: a 10 Mbit/s uplink shared among fifty downloads.
 MIN_BYTES_PER_S = 25e3

@@ -150,7 +150,6 @@ class AsyncDeltaQueues(DeltaQueues):
         super().__init__(session, deps)
         self._pacing = self._view.state.rules.pacing
         self._aggregation = self._view.state.rules.aggregation
-        self._small_delta_at = -math.inf  # when the newest small delta arrived
         self._ready_since = math.inf  # since when fragments have been ready, but held back
         self._queues: dict[FragmentId, DeltaQueue] = {}
 
@@ -170,8 +169,6 @@ class AsyncDeltaQueues(DeltaQueues):
         self.get_queue(header.fragment).add(
             sender, ReceivedDelta(header, packet, now), is_slow=is_slow
         )
-        if len(packet) < SMALL_PACKET_BYTES and not is_guest:
-            self._small_delta_at = now
         self.changed.set()
         return True
 
@@ -211,9 +208,8 @@ class AsyncDeltaQueues(DeltaQueues):
         """Returns how long to delay ready fragments in order to batch them, as an absolute time.
 
         Each log entry is broadcast to all peers, so committing several small updates in one entry
-        saves traffic. The delay lasts until the small deltas pause, and is bounded because those of
-        many streaming trainers never do. With partial participation, the full delay costs little,
-        because the next cohort of trainers has to wait for the remaining fragments anyway.
+        saves traffic. With partial participation, a longer delay costs little, because the next
+        cohort of trainers has to wait for the remaining fragments anyway.
         """
         packets = (
             delta.packet
@@ -222,10 +218,8 @@ class AsyncDeltaQueues(DeltaQueues):
         )
         if max(map(len, packets)) >= SMALL_PACKET_BYTES:
             return ready_since
-        latest = ready_since + timing.TICK_S
-        if self._view.plan.current_trainers:
-            return latest
-        return min(latest, self._small_delta_at + timing.LINGER_S)
+        is_sampled = bool(self._view.plan.current_trainers)
+        return ready_since + (timing.TICK_S if is_sampled else timing.LINGER_S)
 
     async def select(self, fragment: Fragment, now: float) -> RoundDeltas:
         view = self._view

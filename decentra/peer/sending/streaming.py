@@ -137,11 +137,12 @@ class FragmentStream:
         if self.positions:
             self.lag += max(0.0, progress - self.next_due)
 
-    def skip(self, fragments: Collection[FragmentId], progress: float) -> None:
-        """Removes those of the fragments that are due soon."""
-        for fragment in self._due_at(progress + MIN_REMAINING_FRACTION):
-            if fragment in fragments:
-                del self.positions[fragment]
+    def skip(self, fragments: Collection[FragmentId], progress: float) -> set[FragmentId]:
+        """Removes and returns those of the fragments that are due soon."""
+        skipped = set(self._due_at(progress + MIN_REMAINING_FRACTION)).intersection(fragments)
+        for fragment in skipped:
+            del self.positions[fragment]
+        return skipped
 
     def take(self, progress: float, in_flight: Collection[FragmentId]) -> list[FragmentId]:
         """Removes and returns the fragments that are due and have no delta in flight."""
