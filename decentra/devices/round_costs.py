@@ -18,10 +18,11 @@ from decentra.deltas.compression.codec.support import CHUNK_ELEMENTS
 from decentra.deltas.compression.codec.topk import TopK
 from decentra.deltas.outer.encoding import DENSEST_SPARSE_CODEC
 
-# The host's time on one core, for each weight.
-UPDATE_S_PER_WEIGHT = 8e-9  # To take the outer step, and to encode and apply the update.
-DELTA_S_PER_WEIGHT = 4e-9  # To decode and merge one delta, times its codec's density.
-GUEST_S_PER_WEIGHT = 0.75e-9  # To judge one delta, in a run with guests.
+# The host's time for each weight, on one fast core. The slowest cores take three times as long.
+# The proportions are those of the benchmark `aggregation`.
+UPDATE_S_PER_WEIGHT = 10e-9  # To take the outer step, and to encode and apply the update.
+DELTA_S_PER_WEIGHT = 5e-9  # To decode and merge one delta, times its codec's density.
+GUEST_S_PER_WEIGHT = 1.25e-9  # To judge one delta, in a run with guests.
 
 SPARSE_FRACTION = 0.85  # Typical size of a sparse packet as a fraction of its maximum size.
 DOWNLOAD_UPLOAD_RATIO = 4  # Assumed ratio of a link's download bandwidth to its upload bandwidth.
