@@ -290,7 +290,7 @@ def test_without_a_c_compiler_a_gpu_peer_says_so_and_plans_uncompiled(
     runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("decentra.devices.survey.read_machine", lambda _: GAMING_PC)
-    monkeypatch.setattr("accelerate.utils.check_cuda_p2p_ib_support", lambda: True)
+    monkeypatch.setattr("decentra.runtime.devices.check_cuda_p2p_ib_support", lambda: True)
     monkeypatch.setattr("decentra.runtime.triton.missing_build_tools", list)
     assert runs["scratch"].plan(ROWS, {}).workload.is_compiled
     assert not runs["scratch"].plan(ROWS, {"torch_compile": False}).workload.is_compiled
