@@ -45,6 +45,7 @@ class ReleaseCluster(LocalCluster):
     def command(self, name: str, *args: str) -> Command:
         command = super().command(name, *args)
         command.launcher = (sys.executable, "-P")
+        command.is_current = False
         command.env["PYTHONPATH"] = str(self._package_folder)
         return command
 

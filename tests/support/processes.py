@@ -78,6 +78,7 @@ class Command:
         launcher: The command that runs `module`. By default modules come from the fork server.
         limits: Values for `resource.RLIMIT_*` constants.
         namespace: The network namespace to run in.
+        is_current: Whether it is today's release, whose output must have the documented keys.
         num_kills: How often it had no chance to clean up.
     """
 
@@ -89,6 +90,7 @@ class Command:
     launcher: tuple[str, ...] | None = None
     limits: dict[int, int] = field(default_factory=dict)
     namespace: str | None = None
+    is_current: bool = True
     num_kills: int = 0
     _process: subprocess.Popen[bytes] | ForkedProcess | None = None
     _num_earlier_chars: int = 0
@@ -214,7 +216,8 @@ class Command:
         if not lines or not lines[-1].startswith('{"') or not lines[-1].endswith("}"):
             return {}
         report = json.loads(lines[-1])
-        check_json_keys(self.args, report)
+        if self.is_current:
+            check_json_keys(self.args, report)
         return report
 
     def events(self, name: str) -> list[Event]:
