@@ -1,12 +1,16 @@
 """Compares pretraining with decentra, DiLoCo and SparseLoCo on equal links.
 
-    python -m tests.bench.links [--json] [--keep DIR]
+    python -m tests.bench.links [--json] [--keep DIR] [--short]
 
 A link is a budget of bytes per step, in each direction. It is what decentra's peers send and
 receive. `links_trial` describes a training, and `links_search.txt` lists the runs by which most
-settings were chosen. With 16 peers, decentra and its closest rival have two seeds, and all other
-runs have one. The benchmark takes about two hours on one core, and needs a C++ compiler for
-`torch.compile`.
+settings were chosen. With four peers the rivals keep their settings for 16, and DiLoCo's on the
+slowest link are a guess.
+
+With 16 peers, decentra and its closest rival have two seeds, and all other runs have one. The
+benchmark takes two hours on a core with bf16, and up to seven on others. It needs a C++ compiler
+for `torch.compile`. `--short` takes a third of that: it has only 16 peers with decentra and its
+closest rival, and one seed.
 
 A *speed-up* is the number of steps that one machine needs to reach a loss, over the steps of each
 peer. For 16 peers, the result has:
@@ -63,7 +67,7 @@ CEILINGS = {
     "DiLoCo in fp32": diloco(lr=0.006, momentum=0.7, delay=0.0),
     "data parallelism": Arm("rival", num_peers=1, batch_size=4 * CROWD, lr=0.02),
 }
-REPEATED = [arms[name] for arms in LINKS for name in ("decentra", "SparseLoCo")]
+CLOSEST = ("decentra", "SparseLoCo")
 ONE_MACHINE_RATES_BY_STEPS = {1000: 0.005, 2000: 0.005, 4000: 0.004, 8000: 0.0035}
 
 
@@ -106,9 +110,12 @@ def summarise(links: Sequence[Mapping[str, Result]]) -> Result:
     }
 
 
-def compare(bench: Bench) -> Result:
+def compare(bench: Bench, *, is_short: bool = False) -> Result:
+    repeated = [] if is_short else [arms[name] for arms in LINKS for name in CLOSEST]
+    methods = CLOSEST if is_short else tuple(LINKS[0])
+
     def results_of(arm: Arm) -> list[Result]:
-        seeds = SEEDS if arm in REPEATED else SEEDS[:1]
+        seeds = SEEDS if arm in repeated else SEEDS[:1]
         return [bench.result_of(replace(arm, seed=seed)) for seed in seeds]
 
     one_machine = {}
@@ -134,10 +141,10 @@ def compare(bench: Bench) -> Result:
         }
 
     by_peers: dict[int, list[dict[str, Result]]] = {}
-    for num_peers in (CROWD, 4):
+    for num_peers in [CROWD] if is_short else [CROWD, 4]:
         by_peers[num_peers] = []
         for arms in LINKS:
-            rows = {name: row_of(replace(arm, num_peers=num_peers)) for name, arm in arms.items()}
+            rows = {name: row_of(replace(arms[name], num_peers=num_peers)) for name in methods}
             for row in rows.values():
                 check_budget(row, rows["decentra"])
             by_peers[num_peers].append(rows)
@@ -145,7 +152,7 @@ def compare(bench: Bench) -> Result:
         "num_steps": NUM_STEPS,
         "num_parameters": bench.num_parameters,
         "by_peers": by_peers,
-        "ceilings": {name: row_of(arm) for name, arm in CEILINGS.items()},
+        "ceilings": {} if is_short else {name: row_of(arm) for name, arm in CEILINGS.items()},
         "one_machine_loss_by_steps": one_machine,
     }
 
@@ -153,6 +160,7 @@ def compare(bench: Bench) -> Result:
 def main() -> None:
     parser = make_parser(__doc__, quick_help="train each method for 10 steps")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
+    parser.add_argument("--short", action="store_true", help="only the closest comparison")
     args = parser.parse_args()
     with scratch_folder("links") as folder, open_bench(args.keep or folder) as bench:
         if args.quick:
@@ -160,7 +168,7 @@ def main() -> None:
             short = partial(replace, num_peers=2, num_steps=10, inner_steps=5)
             figures = {name: bench.result_of(short(arm)) for name, arm in arms.items()}
         else:
-            figures = compare(bench)
+            figures = compare(bench, is_short=args.short)
     print_result({"links": figures, "machine": describe_machine()}, args.json)
 
 

@@ -52,7 +52,7 @@ BENCHMARKS = {
     "results.banking": Benchmark("results --only banking --seeds 1 --no-forgetting", "adapter"),
     "results.versions": Benchmark("results --only versions --seeds 1", "adapter"),
     "federated.published": Benchmark("federated --only published --local-epochs 1", "own loop"),
-    "pretraining.links": Benchmark("links", "crowd"),
+    "pretraining.links": Benchmark("links --short", "crowd"),
     "pretraining.apart": Benchmark("pretraining --only apart", "fast host"),
     "capacity.lengths": Benchmark("capacity --steps 1500,6000 --jobs 1", "fast host"),
     "hostile.clipping": Benchmark(

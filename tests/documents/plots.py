@@ -29,7 +29,7 @@ def plot_links(figures: dict[str, Any]) -> Figure:
     links = figures["links"]
     budgets = links["by_peers"]["16"]
     mbits = [link_mbit(rows["decentra"]["up_bytes_per_step"], links) for rows in budgets]
-    for name, style in zip(budgets[0], ("o-", "s--", "^--"), strict=True):
+    for name, style in zip(budgets[0], ("o-", "s--", "^--"), strict=False):
         axes.plot(mbits, [rows[name]["speedup"] for rows in budgets], style, label=name)
     ceilings = {f"{name}, no limit": row["speedup"] for name, row in links["ceilings"].items()}
     for label, speedup in (ceilings or {"linear speed-up": 16}).items():
