@@ -115,7 +115,7 @@ def read_fragment(read: Callable[[str], Tensor], fragment: Fragment) -> Tensor:
     return flat_N
 
 
-class Plan(NamedTuple):
+class PlannedRun(NamedTuple):
     """A run before it is written. Its manifest lists the fragments, but has no digests for them."""
 
     manifest: Manifest
@@ -123,7 +123,7 @@ class Plan(NamedTuple):
     layout_file: bytes
 
 
-def add_layout(manifest: Manifest, weights: InitialWeights, size: ModelSize) -> Plan:
+def add_layout(manifest: Manifest, weights: InitialWeights, size: ModelSize) -> PlannedRun:
     """Adds the model's fragments and sizes to a manifest, without writing any files.
 
     Raises:
@@ -148,7 +148,7 @@ def add_layout(manifest: Manifest, weights: InitialWeights, size: ModelSize) -> 
     layout = unpack_layout(layout_file, resolve(manifest))
     fragments = {fragment.id: NO_DIGEST for fragment in layout.fragments}
     manifest = manifest.model_copy(update={"initial_checkpoint": fragments})
-    return Plan(with_log_sizes(manifest, layout), layout, layout_file)
+    return PlannedRun(with_log_sizes(manifest, layout), layout, layout_file)
 
 
 # ---------------------------------------------------------------- Writing the run folder
@@ -198,7 +198,7 @@ class _CheckpointWriter:
 @activity.step("writing the run's files")
 def write_run(
     run: RunDir,
-    plan: Plan,
+    plan: PlannedRun,
     weights: InitialWeights,
     files: Mapping[str, bytes | Path],
     user_settings: Settings,

@@ -25,7 +25,7 @@ from decentra.devices.forecast import round_costs
 from decentra.devices.round_costs import RoundCosts
 from decentra.runs.creating import defaults, link_codecs, scaling, shares
 from decentra.runs.creating.defaults import Task
-from decentra.runs.creating.initial_checkpoint import InitialWeights, Plan, add_layout
+from decentra.runs.creating.initial_checkpoint import InitialWeights, PlannedRun, add_layout
 from decentra.runs.creating.run_toml import check_fit_mode
 from decentra.runs.outer_optimizer import load_outer_optimizer
 
@@ -84,7 +84,7 @@ def plan_run(
     weights: InitialWeights,
     size: ModelSize,
     model: scaling.ModelScale | None = None,
-) -> Plan:
+) -> PlannedRun:
     """Returns the manifest and the layout of a new run.
 
     Args:

@@ -77,7 +77,7 @@ from decentra.runs.creating.defaults import Task
 from decentra.runs.creating.initial_adapter import InitialAdapter, open_adapter
 from decentra.runs.creating.initial_checkpoint import (
     InitialWeights,
-    Plan,
+    PlannedRun,
     read_fragment,
     write_run,
 )
@@ -329,7 +329,9 @@ def _add_weights(
     return replace(model, initial=initial), replace(weights, model_settings=model_settings)
 
 
-def _plan(model: _Model, weights: InitialWeights, request: Request, overrides: Settings) -> Plan:
+def _plan(
+    model: _Model, weights: InitialWeights, request: Request, overrides: Settings
+) -> PlannedRun:
     """Adds the defaults that come with the model, and plans the run."""
     config = model.initial.config
     meta_model = build_meta_model(config)
