@@ -64,7 +64,9 @@ class GuestNotices:
             return GUEST
         if is_alone:
             return "" if state.is_stopping else NO_MEMBER
-        own = state.members[self.peer]
+        own = state.members.get(self.peer)
+        if own is None:  # The log does not list this peer, so there is no verdict.
+            return ""
         if own.num_judged != self._num_judged:
             self._num_repeats = self._num_repeats + 1 if own.verdict is self._verdict else 1
             self._verdict, self._num_judged = own.verdict, own.num_judged
