@@ -39,9 +39,10 @@ class OuterStep:
 
 
 def plan_outer_step(request: Manifest, costs: RoundCosts, round_steps: float) -> OuterStep:
-    """Returns the settings for rounds with these costs and so many local steps.
+    """Returns the outer optimizer's settings for rounds of `round_steps` local steps.
 
-    If the organiser has set a higher gain, the inner learning rate rises less, or not at all.
+    If the organiser sets a higher outer gain, the increase of the inner learning rate is reduced
+    to compensate.
     """
     is_benchmarked = request.inner.optimizer == "muon" and not request.model.is_pretrained
     if not is_benchmarked or BUILT_IN.get(request.outer.optimizer) is not AdaptiveNesterov:
