@@ -6,7 +6,6 @@ The folders in `RUN_DIR/exports` record what has been done, so a restarted host 
 
 import asyncio
 import math
-import os
 import shutil
 import sys
 import time
@@ -38,7 +37,6 @@ SPACE_POLL_S = 10.0
 VISIBILITY_POLL_S = 20.0
 FIRST_PAUSE_S = 10.0
 MAX_PAUSE_S = 1800.0
-NICENESS = 10
 
 
 @dataclass(frozen=True)
@@ -295,22 +293,20 @@ class Publisher:
 
 
 async def _run_module(module: str, *arguments: str | Path) -> None:
-    """Runs a Python module at a low priority.
+    """Runs a Python module in a child process.
+
+    The child keeps the host's priority. With a lower one, it would starve on a machine whose cores
+    are busy with training.
 
     Raises:
         ConfigError: The process has failed. The message is the last line that it printed.
     """
-
-    def prepare() -> None:
-        die_with_parent()
-        os.nice(NICENESS)
-
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", module, *map(str, arguments)),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.PIPE,
-        preexec_fn=prepare,
+        preexec_fn=die_with_parent,
     )
     try:
         errors = (await process.communicate())[1].decode(errors="replace")
