@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, Self
 
 import safetensors
-import safetensors.torch
-import torch
-from torch import Tensor
+lazy import torch
+lazy from safetensors.torch import save_file
+lazy from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
 
@@ -194,7 +194,7 @@ def save_tensors(path: Path, tensors: dict[str, Tensor]) -> None:
     """Writes a safetensors file for transformers and PEFT, with the default file permissions."""
     path.touch()
     mode = path.stat().st_mode
-    safetensors.torch.save_file(tensors, path, metadata={"format": "pt"})
+    save_file(tensors, path, metadata={"format": "pt"})
     with suppress(OSError):  # A mounted share may have no modes.
         path.chmod(mode)  # safetensors makes the file readable only by its owner.
 

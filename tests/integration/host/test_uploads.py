@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -106,3 +108,9 @@ def test_a_card_names_only_licences_that_the_hub_lists(
     assert (metadata["license"], metadata.get("license_name")) == (identifier, name)
     (tmp_path / README_FILE).write_text(f"{card}\n")
     assert read_licence(tmp_path) == inherited
+
+
+def test_the_uploading_process_does_not_load_torch() -> None:
+    """It starts for every export, beside a host that may need all of the machine."""
+    code = "import sys, decentra.hub.upload; print('torch' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "False"
