@@ -47,6 +47,7 @@ LENGTH = 128  # see `small_model`
 TUNING_SEED = 7
 RIVAL_WARMUP_STEPS = 30
 FORMAT_WITHOUT_RESIDUALS = 15
+SLOWDOWN = 4
 
 
 @dataclass(frozen=True)
@@ -57,6 +58,8 @@ class Arm:
         method: "decentra", or "rival" for the rule of `_train_rival`. A rival with one peer is one
             machine without rounds.
         num_peers: The peers, which share the text.
+        num_slow: For decentra, how many of them are slower by a factor of `SLOWDOWN`.
+        num_guests: For decentra, how many of them are judged guests.
         inner_steps: The steps of each peer in a round.
         codec: The codec of the deltas. Default: the one that `init` chooses, or fp32 for a rival.
         lr: The inner learning rate. A rival needs one.
@@ -81,6 +84,8 @@ class Arm:
 
     method: Literal["decentra", "rival"] = "decentra"
     num_peers: int = 16
+    num_slow: int = 0
+    num_guests: int = 0
     inner_steps: int = 25
     codec: str | None = None
     lr: float | None = None
@@ -113,6 +118,11 @@ class Arm:
         """The rounds. Their lengths differ by a step if they do not divide `num_steps`."""
         return self.num_steps // self.inner_steps
 
+    def steps_of(self, index: int) -> int:
+        """Returns the steps of one peer. The slow peers come last."""
+        is_slow = index >= self.num_peers - self.num_slow
+        return self.num_steps // SLOWDOWN if is_slow else self.num_steps
+
 
 def create_run(folder: Path, arm: Arm) -> RunDir:
     """Runs `decentra init` in this process, which saves the time of its imports."""
@@ -122,6 +132,8 @@ def create_run(folder: Path, arm: Arm) -> RunDir:
         options += f" --set codec.name={arm.codec}"
     if arm.updates:
         options += f" --set codec.updates={arm.updates}"
+    if arm.num_guests:
+        options += " --set outer.judges_guests=true"
     if arm.lr:
         options += f" --sft learning_rate={arm.lr}"
     with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
@@ -171,8 +183,11 @@ class Bench:
             manifest = create_run(Path(folder, "run"), arm).manifest()
         if not arm.residual:
             manifest = manifest.model_copy(update={"format": FORMAT_WITHOUT_RESIDUALS})
-        trainers = self._make_trainers(arm, manifest, {})
-        learners = {name: Learner(each.step, arm.num_steps) for name, each in trainers.items()}
+        num_members = arm.num_peers - arm.num_guests
+        learners = {
+            name: Learner(trainer.step, arm.steps_of(index), is_guest=index >= num_members)
+            for index, (name, trainer) in enumerate(self._make_trainers(arm, manifest, {}).items())
+        }
         swarm = SimulatedSwarm(manifest, self._model, self._initial_weights, learners)
         swarm.update_delay = arm.delay
         swarm.run()
@@ -263,10 +278,13 @@ class Bench:
         arguments = dict(manifest.sft or {}) | dict(changes)
         experts = ExpertSettings(arm.expert_lr, arm.expert_momentum, arm.expert_steps)
         shape = (arm.num_steps, arm.batch_size, LENGTH)
-        return {
-            name: SmallTrainer(self._model, tokens.view(shape), arguments, manifest.inner, experts)
-            for name, tokens in self._read_tokens(arm).items()
-        }
+        trainers = {}
+        for index, (name, tokens) in enumerate(self._read_tokens(arm).items()):
+            tokens_SBT = tokens.view(shape)[: arm.steps_of(index)]
+            trainers[name] = SmallTrainer(
+                self._model, tokens_SBT, arguments, manifest.inner, experts
+            )
+        return trainers
 
     def _read_tokens(self, arm: Arm) -> dict[str, Tensor]:
         """Returns each peer's full rows, in the order in which a simulation reads them."""
