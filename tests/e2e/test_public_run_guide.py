@@ -63,7 +63,7 @@ class Reader:
 
     def host(self) -> Command:
         arguments = [*self.next("decentra host"), *loopback_options(), "--page-port=0"]
-        host = self._cluster.command("host", *arguments, "--export-every=20")
+        host = self._cluster.command("host", *arguments, "--export-every=5")
         self._hub.log_in(host)
         return host.start()
 
