@@ -260,7 +260,9 @@ class Aggregator:
         if reference is None:
             return None
         judge = self._judges[index]
-        judge.observe(reference)
+        # Without a last update to leave out, the members' cosine is several times the usual one.
+        if past.last_update:
+            judge.observe(reference)
         trained = {peer: delta for peer, delta in guests.items() if delta.num_tokens}
         if not trained:
             return None

@@ -1,7 +1,7 @@
 """Judges the guests' deltas of one part by the rules in `guest_rules`, and remembers past rounds.
 
-The rules need the usual cosine between two members. Until two have trained the dense weights in the
-same round, no guest counts. After that, one member per part is enough.
+The rules need the usual cosine between two members. Once two have trained the dense weights in the
+same round after the first, one member per part is enough.
 
 A guest earns tokens only for what reaches the update. This module is deterministic and performs no
 I/O.
@@ -151,6 +151,8 @@ class PartJudge:
         """
         if self.usual_T is not None:
             usual_T = self.usual_T
+        elif members.cosines_T is not None:
+            usual_T = members.cosines_T
         elif member_cosine is not None:
             usual_T = member_cosine * members.shares_T
         else:

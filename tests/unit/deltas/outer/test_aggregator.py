@@ -26,9 +26,10 @@ def manifest_of(optimizer, codec="topk512"):
     return parse_config(Manifest, {"name": "m", **settings}, "test")
 
 
-def draw_deltas(peers, codec="topk512"):
+def draw_deltas(peers, codec="topk512", signal_N=None):
     """Returns honest deltas."""
-    signal_N = torch.randn(FRAGMENT.num_elements)
+    if signal_N is None:
+        signal_N = torch.randn(FRAGMENT.num_elements)
     deltas = {}
     for peer in peers:
         values_N = 1e-3 * (signal_N + torch.randn_like(signal_N))
@@ -127,6 +128,22 @@ def test_strangers_set_no_reference_before_the_run_has_members():
     aggregator = aggregator_of(manifest_of("mean"), FRAGMENT)
     aggregator.reduce(draw_deltas(["dan", "eve"]), RoundInfo(Trainers(guests=None)))
     assert aggregator.member_cosine is None
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("num_shared_rounds", [2, 3, 6])
+def test_the_first_round_sets_no_bar_for_later_guests(num_shared_rounds, seed):
+    """The direction that lasts from round to round is left out of every round but the first."""
+    torch.manual_seed(seed)
+    aggregator = aggregator_of(manifest_of("mean", "fp32"), FRAGMENT)
+    lasting_N = 3 * torch.randn(FRAGMENT.num_elements)
+    for number in range(12):
+        members = MEMBERS[: 2 if number < num_shared_rounds else 1]
+        signal_N = lasting_N + 0.3 * torch.randn_like(lasting_N)
+        deltas = draw_deltas([*members, "dan"], "fp32", signal_N)
+        result = aggregator.reduce(deltas, RoundInfo(Trainers(guests=["dan"])))
+        assert result.deltas["dan"].verdict in (Verdict.ON_PROBATION, Verdict.COUNTS)
+    assert result.deltas["dan"].tokens == (TOKENS,)
 
 
 def test_a_guest_saves_up_no_credit_by_skipping_its_turns():
