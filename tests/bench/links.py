@@ -9,8 +9,8 @@ slowest link are a guess.
 
 With 16 peers, decentra and its closest rival have two seeds, and all other runs have one. The
 benchmark takes two hours on a core with bf16, and up to seven on others. It needs a C++ compiler
-for `torch.compile`. `--short` takes a third of that: it has only 16 peers with decentra and its
-closest rival, and one seed.
+for `torch.compile`. `--short` takes about two thirds of that: it has only 16 peers with decentra
+and its closest rival.
 
 A *speed-up* is the number of steps that one machine needs to reach a loss, over the steps of each
 peer. For 16 peers, the result has:
@@ -111,7 +111,7 @@ def summarise(links: Sequence[Mapping[str, Result]]) -> Result:
 
 
 def compare(bench: Bench, *, is_short: bool = False) -> Result:
-    repeated = [] if is_short else [arms[name] for arms in LINKS for name in CLOSEST]
+    repeated = [arms[name] for arms in LINKS for name in CLOSEST]
     methods = CLOSEST if is_short else tuple(LINKS[0])
 
     def results_of(arm: Arm) -> list[Result]:
